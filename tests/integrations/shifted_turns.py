@@ -69,6 +69,28 @@ def check_skipped_item(refund, *, is_skipped):
     with_worker(scenario)
 
 
+def check_shared_key(translate, old, new):
+    """`translate(agent, language)` runs a turn whose key and prompt are the same for all languages."""
+
+    async def body(agent):
+        for language in new if code.prompt == "new" else old:
+            await translate(agent, language)
+        await agent.receive()
+
+    async def scenario(_cluster, client):
+        run = await deploy_during(client, body)
+        await client.agent("ann").send("go on")
+        if set(old).isdisjoint(new):  # The instructions were only reworded.
+            await run.result(timeout_s=60)
+        else:
+            assert "have changed places" in (await is_held(run)).detail
+
+    with_worker(scenario)
+
+
+LANGUAGES = [(["fr"], ["de", "fr"]), (["de", "fr"], ["fr", "de"]), (["de", "fr"], ["fr"]), (["de", "fr"], ["DE", "FR"])]
+
+
 @pytest.mark.slow
 class ShiftedTurns:
     """A letter in either case pays the code of its capital. A subclass has `conversation` and `say`."""

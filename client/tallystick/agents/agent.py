@@ -1910,6 +1910,9 @@ class Agent:
     ) -> Revision:
         """Delete the agent with its log, state, checkpoints and all branches.
 
+        The conversations of frameworks stay, even if they are named after the agent. Delete them through their own
+        stores, or the next agent of this name will continue them.
+
         Raises:
             NotFound: the agent does not exist.
             Conflict: the log does not end at `expected_seq`.

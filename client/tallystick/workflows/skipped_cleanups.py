@@ -58,7 +58,7 @@ class SkippedCleanups:
                 )
         elif _handles_error(call) and (may_undo or not FRAMEWORK_LOOPS.get()):
             self._in_handler = call.label
-        elif has_begun and (call.step or call.once_step) and replay.is_effect(call):
+        elif has_begun and (call.step or call.once_step) and replay.is_effect(call) and not _stands_for_effects(call):
             self.effect_is_interrupted(call.label)
 
     def effect_is_interrupted(self, label: str) -> None:
@@ -108,6 +108,11 @@ class SkippedCleanups:
         while lane and lane is not self._outer_lane:
             yield lane
             lane = lane.start.lane if lane.start else None
+
+
+def _stands_for_effects(call: Call) -> bool:
+    """Return whether an adapter checks this call as an effect, although only its later calls have any."""
+    return bool(call.step and call.step.step.is_effect and not call.step.step.is_tool)
 
 
 def _handles_error(call: Call) -> bool:

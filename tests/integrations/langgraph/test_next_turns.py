@@ -13,7 +13,7 @@ from langgraph.types import interrupt
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations.durable_scenario import simulate
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, take_time
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -75,6 +75,23 @@ def test_the_deferred_node_of_a_cancelled_turn_never_runs():
     graph.add_node("charge", node("charge"), defer=True).add_conditional_edges(START, only_to_buy("order"))
     after_cancelled_turn(graph.add_edge("order", "confirm").add_edge("order", "charge"))
     assert ran == ["order buy"]
+
+
+@pytest.mark.parametrize("has_effect", [True, False])
+def test_a_cancel_at_an_interrupt_after_an_effect_gives_a_warning(has_effect):
+    async def reserve(_state):
+        await (pay_in_step(9) if has_effect else take_time(1))
+        interrupt("Really?")
+
+    async def scenario(_cluster, client):
+        async with client.worker(turn):
+            await has_status(run := await client.agent("ann").start(turn, "buy"), "waiting")
+            await run.cancel()
+            await has_status(run, "cancelled")
+        return (await run.info()).warnings
+
+    PROGRAM["graph"] = StateGraph(Shop).add_node(reserve).add_edge(START, "reserve").compile()
+    assert ["task/reserve was waiting at an interrupt" in each for each in simulate(scenario)] == [True] * has_effect
 
 
 def test_its_half_filled_join_does_not_count_for_later_turns():

@@ -171,7 +171,7 @@ async def test_retries_do_not_lift_the_recursion_limit(ann):
 
     with pytest.raises(GraphRecursionError):
         await turn(ann, chain(spin=spin).add_edge("spin", "spin").compile(), config={"recursion_limit": 5})
-    assert len(EVENTS) <= 14
+    assert len(EVENTS) <= 10
 
 
 @pytest.mark.parametrize("kind", ["tool", "batch"])

@@ -1,11 +1,14 @@
 """Turns that a deploy or a retry gives to another call."""
 
 import pytest
+from langgraph.graph import START, MessagesState, StateGraph
 
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import pay
 from tests.integrations.langgraph import test_run_graph
-from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
+from tests.integrations.langgraph.test_run_graph_deploys import idle
+from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item, deploy_during, paid, with_worker
+from tests.simulated.workflows.test_deploys import code, is_held
 
 
 class TestGraph(ShiftedTurns):
@@ -30,3 +33,25 @@ class TestGraph(ShiftedTurns):
             await run_graph(agent, graph, {"messages": [("user", "R")]}, {"configurable": {where: item}})
 
         check_skipped_item(refund, is_skipped=is_skipped)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("difference", ["nodes", "tools"])
+    def test_an_unnamed_graph_does_not_get_the_turn_of_an_unlike_one(self, difference):
+        def graph(name):
+            if difference == "tools":
+                return test_run_graph.own_agent(pay if name == "old" else test_run_graph.refund)
+            return StateGraph(MessagesState).add_node(name, idle).add_edge(START, name).compile()
+
+        async def body(agent):
+            await run_graph(agent, graph(code.prompt), {"messages": [("user", "A")]}, key="text")
+            await agent.receive()
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            assert "an unnamed graph with other nodes or tools" in (await is_held(run)).detail
+            await run.resolve("keep")
+            await run.result(timeout_s=120)
+            assert paid() == "A" * (difference == "tools")
+
+        with_worker(scenario)

@@ -4,7 +4,7 @@ import pytest
 
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent
 from tests.integrations.openai_agents import test_durable
-from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
+from tests.integrations.shifted_turns import LANGUAGES, ShiftedTurns, check_shared_key, check_skipped_item
 
 
 class TestSession(ShiftedTurns):
@@ -24,3 +24,11 @@ class TestSession(ShiftedTurns):
             await run_agent(bot, "R", session=session)
 
         check_skipped_item(refund, is_skipped=is_skipped)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("old", "new"), LANGUAGES)
+    def test_turns_with_one_key_that_differ_only_in_their_instructions_cannot_change_places(self, old, new):
+        async def translate(_agent, language):
+            await run_agent(test_durable.bot().clone(instructions=language), "A", key="text")
+
+        check_shared_key(translate, old, new)

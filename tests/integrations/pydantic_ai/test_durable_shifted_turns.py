@@ -10,7 +10,7 @@ from tallystick.integrations.pydantic_ai import TallystickConversationStore
 from tests.integrations.durable_scenario import pay, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai import test_durable
-from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item
+from tests.integrations.shifted_turns import LANGUAGES, ShiftedTurns, check_shared_key, check_skipped_item
 
 
 class TestTurn(ShiftedTurns):
@@ -32,6 +32,14 @@ class TestTurn(ShiftedTurns):
             await test_durable.bot().run("R", **{where: given})
 
         check_skipped_item(refund, is_skipped=is_skipped)
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize(("old", "new"), LANGUAGES)
+    def test_turns_with_one_key_that_differ_only_in_their_instructions_cannot_change_places(self, old, new):
+        async def translate(_agent, language):
+            await test_durable.bot().run("A", instructions=language, metadata={"tallystick_key": "text"})
+
+        check_shared_key(translate, old, new)
 
     @pytest.mark.parametrize("key", [None, "turn"])
     def test_reworded_instructions_hold_no_run_and_a_key_avoids_the_warning(self, key):

@@ -9,7 +9,8 @@ changed call, that call may have chosen another order or customer, so the run is
 thread counts if none of its starter's other tasks was running when the stored turn began. If as many of them are
 running now as then, the calls of those that have ended count.
 
-Turns that share a key are counted too. The run is held if one of them gets the exact prompt of another.
+Turns that share a key are counted too. The run is held if one of them gets the exact prompt of another, or its whole
+input.
 
 A cancelled run is held only if it has stored effects ahead, since its cleanup could undo those for the wrong item.
 
@@ -68,8 +69,8 @@ class _TurnsOfKey:
     """The stored turns with one key that a replay has used. Their origins are read only if another turn follows.
 
     Attributes:
-        last: the first call of the last one, with the digest of the prompt that it has got now.
-        changed: by the digests of their stored prompts, those that have got other prompts.
+        last: the first call of the last one, with the digest of the input that it has got now.
+        changed: by the digests of their stored inputs, those that have got other inputs.
     """
 
     last: tuple[StoredCall, str] | None = None
@@ -241,41 +242,47 @@ class LoopInput:
             if not self._cancel:  # The cancel comes before a new turn can repeat anything.
                 await self._offer_displaced(displaced, label, place)
         elif self.id[1] and self._replay.is_replay and self.count > 0:
-            await self._check_shared_key(turn, label, place)
+            for part, given in (("prompt", self._prompt), ("whole", self.digest)):
+                if await self._check_shared_key(turn, label, place, part, given):
+                    break
 
-    async def _check_shared_key(self, turn: StoredCall | None, label: str, place: JSON) -> None:
+    async def _check_shared_key(self, turn: StoredCall | None, label: str, place: JSON, part: str, given: str) -> bool:
+        """Compare the loop's digest for one part of `Inputs` with those of the other turns. Return True to stop."""
+
+        async def stored(call: StoredCall) -> str:
+            with self._scope.order.looking():
+                await self._replay.stored.read_origins(call.label)  # A long chat would otherwise read each by itself.
+            return cast("str", getattr(_inputs_in(call.origin), part))
+
         notes = self._replay.notes
-        turns = _turns_of_keys.setdefault(self._scope, {}).setdefault(digest_of(self.id[:2]), _TurnsOfKey())
+        turns = _turns_of_keys.setdefault(self._scope, {}).setdefault(digest_of([*self.id[:2], part]), _TurnsOfKey())
         last, turns.last = turns.last, None
-        if last and (prompt := await self._prompt_of(last[0])) != last[1]:
-            turns.changed[prompt] = last[0]
-            if turn is None and last[1] == self._prompt:
+        if last and (earlier := await stored(last[0])) != last[1]:
+            turns.changed[earlier] = last[0]
+            if turn is None and last[1] == given:
                 notes.replace(BEGUN, _reworded_key(*last), {})
         if turn and notes.get(BEGUN, _kept_key(turn)):
-            return
-        if (taken := turns.changed.get(self._prompt)) and not (turn and await self._prompt_of(turn) == self._prompt):
+            return False
+        if (taken := turns.changed.get(given)) and not (turn and await stored(turn) == given):
             # The code has got that turn already, so it is the next execution that applies the decision.
             notes.replace(BEGUN, _taken_key(taken), {})
             if self._replay.made_labels:
                 notes.warn(
-                    f"a replay has given a stored turn of agent {self._name!r} the prompt of another with the same "
+                    f"a replay has given a stored turn of agent {self._name!r} the input of another with the same "
                     "key. If that turn was unfinished, its last replies are to the wrong prompt"
                 )
             advice = f"To give the first of them its own turn, {NEW_TURN}{self.caveat}{_ONLY_IF_INSERTED}"
             await self._ask_about([taken], _SHARES_KEY, advice)
-        elif turn and self._is_replayed(turn):
+            return True
+        if turn and self._is_replayed(turn):
             following = self._replay.stored.get(self._name_at(label, place, self.count + 1))
-            is_early = following is not None and await self._prompt_of(following) == self._prompt
-            is_early &= notes.get(BEGUN, _reworded_key(turn, self._prompt)) is None
-            if (is_early or notes.get(BEGUN, _taken_key(turn))) and await self._prompt_of(turn) != self._prompt:
+            is_early = following is not None and await stored(following) == given
+            is_early &= notes.get(BEGUN, _reworded_key(turn, given)) is None
+            if (is_early or notes.get(BEGUN, _taken_key(turn))) and await stored(turn) != given:
                 await self._diverge(turn, place, _SHARES_KEY, _ONLY_IF_INSERTED)
-            else:
-                turns.last = turn, self._prompt
-
-    async def _prompt_of(self, turn: StoredCall) -> str:
-        with self._scope.order.looking():
-            await self._replay.stored.read_origins(turn.label)  # A long chat would otherwise read each by itself.
-        return _inputs_in(turn.origin).prompt
+                return True
+            turns.last = turn, given
+        return False
 
     async def _check_without_key(self, series: Series, label: str, place: JSON) -> None:
         turn = self._replay.stored.get(self._name_at(label, place, self.count))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
@@ -15,6 +15,18 @@ from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, due_nodes, obstacle, skipped_nodes
 from tallystick.runs.notes import BEGUN, Notes
+
+
+class RecursionLimit(NamedTuple):
+    """A graph's `recursion_limit`, and the step from which it counts. LangGraph would count from each invocation."""
+
+    limit: int
+    first_step: int
+
+    def check(self, step: int) -> None:
+        """Raise `GraphRecursionError` if the tasks of this step must not start."""
+        if step - self.first_step > self.limit:
+            raise GraphRecursionError(f"the graph has reached its recursion_limit of {self.limit} without ending")
 
 
 class Continuation:
@@ -40,10 +52,10 @@ class Continuation:
             if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):
                 await self.check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
 
-    async def check_recursion(
+    async def recursion_limit(
         self, found: CheckpointTuple, config: RunnableConfig, start: RunnableConfig | None, count: str
-    ) -> None:
-        """Raise `GraphRecursionError` at the limit. LangGraph itself would begin a new count in each invocation.
+    ) -> RecursionLimit | None:
+        """Return the limit for continuing from a checkpoint, if the graph has one.
 
         Args:
             start: the checkpoint after which the turn has begun, unless its thread was new.
@@ -51,12 +63,11 @@ class Continuation:
         """
         limit, step = {**(self._graph.config or {}), **config}.get("recursion_limit"), found.metadata["step"]
         if not isinstance(limit, int):
-            return
+            return None
         if count:
             key = digest_of(["first step", count])
             first = (self._notes.get(BEGUN, key) or self._notes.add(BEGUN, key, {"step": step})).value["step"]
         else:
             before = await self._saver.aget_tuple(start) if start else None
             first = before.metadata["step"] + 2 if before else 0  # The input takes two checkpoints.
-        if step - first >= limit:
-            raise GraphRecursionError(f"the graph has reached its recursion_limit of {limit} without ending")
+        return RecursionLimit(limit, first)

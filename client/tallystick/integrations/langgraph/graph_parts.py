@@ -102,6 +102,10 @@ class Part:
         """Return whether it has got a model's reply outside its steps, which another attempt may get differently."""
         return any(each.label == "model" for each in [*self.results])
 
+    def with_effects(self) -> str:
+        """Return the label of the innermost part, from this one outward, that has had an effect, or else ""."""
+        return self.label if self.effects.has_any else self.parent.with_effects() if self.parent else ""
+
     def subgraphs(self) -> list[str]:
         """Return the `ns` of each subgraph around it."""
         own = [] if self.is_call or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]

@@ -54,6 +54,17 @@ def shape_of(graph: object) -> Shape:
     }
 
 
+def has_nothing_in_common(old: Shape, new: Shape) -> bool:
+    """Return whether two graphs share no node, or both have tools and share none of them."""
+    old_tools, new_tools = _tools_of(old), _tools_of(new)
+    shares_no_tool = bool(old_tools and new_tools) and old_tools.isdisjoint(new_tools)
+    return shares_no_tool or old.keys() & new.keys() == {START}
+
+
+def _tools_of(shape: Shape) -> set[str]:
+    return {tool for node in shape.values() for tool in node["tools"]}
+
+
 def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
     values = _values(found) if found else []
@@ -159,7 +170,6 @@ def _lost_edges(
 
 def _lost_tools(found: CheckpointTuple, old: Shape, new: Shape) -> set[str]:
     """Return the tools that only the old graph has, and whose calls in the last reply still lack their results."""
-    had, has = ({tool for node in shape.values() for tool in node["tools"]} for shape in (old, new))
     calls: dict[str, dict[str | None, str]] = {}
     for channel, value in _values(found):
         for message in value if isinstance(value, list) else [value]:
@@ -167,7 +177,7 @@ def _lost_tools(found: CheckpointTuple, old: Shape, new: Shape) -> set[str]:
                 calls[channel] = {each["id"]: each["name"] for each in message.tool_calls}
             elif isinstance(message, ToolMessage):
                 calls.get(channel, {}).pop(message.tool_call_id, None)
-    return {name for each in calls.values() for name in each.values()} & (had - has)
+    return {name for each in calls.values() for name in each.values()} & (_tools_of(old) - _tools_of(new))
 
 
 def _values(found: CheckpointTuple) -> list[tuple[str, Any]]:

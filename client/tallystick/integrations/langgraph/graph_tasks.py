@@ -52,6 +52,7 @@ from tallystick.integrations.langgraph.graph_attempts import (
     record_work,
     warn_of_earlier_attempt,
 )
+from tallystick.integrations.langgraph.graph_continuing import RecursionLimit
 from tallystick.integrations.langgraph.graph_order import StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -129,8 +130,10 @@ class GraphTasks(BaseCallbackHandler):
         *,
         on_key: Callable[[str, str], Invalid | None],
         on_tool: Callable[[str], None] | None,
+        recursion: RecursionLimit | None,
         is_subagent: bool,
     ) -> None:
+        self._recursion = recursion
         self._on_finished = on_finished
         """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
         self._on_key = on_key
@@ -312,6 +315,8 @@ class GraphTasks(BaseCallbackHandler):
         else:
             part, path = self._task(outer, metadata), metadata["langgraph_path"]
             is_new_start = False
+            if parent is self._root and self._recursion:
+                self._recursion.check(metadata["langgraph_step"])
             if is_function := path[-1] is True:
                 is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
             elif parent is not self._root:

@@ -55,7 +55,7 @@ from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_reruns import Reruns
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
-from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, shape_of
+from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, has_nothing_in_common, shape_of
 from tallystick.integrations.langgraph.graph_state import (
     check_stored_values,
     unknown_fields,
@@ -100,6 +100,7 @@ _NO_AS_TEXT: Final = (
     "the text. Otherwise, check what the node has done. With a response_schema, an interrupt refuses such answers"
 )
 _TIMES_ASKED: Final = 3
+_DEFAULT_NAME: Final = "LangGraph"
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
 
@@ -144,9 +145,8 @@ async def run_graph(
     values in `context`. A task fails if it returns a model or dataclass that would be loaded with other values. What a
     node changes in place is stored only once the tasks beside it have finished too, so return such changes instead.
 
-    The `recursion_limit` counts from the turn's input, its last answer or the run's last retry. It is checked
-    whenever the turn continues, so a graph that waits may get up to twice as far. In a subgraph, and for
-    `RemainingSteps`, each wait begins a new count.
+    The `recursion_limit` counts from the turn's input, its last answer or the run's last retry. In a subgraph, and for
+    `RemainingSteps`, a wait, a failed attempt or a crash also begins a new count.
 
     After a cancel, a plain `def` node or tool gets `Cancelled` at its next call of a model, a tool or a step.
 
@@ -177,6 +177,9 @@ async def run_graph(
     Other added middleware gives the run a warning, and so does a node that you add directly before the one at which a
     turn continues. In a subagent that a tool invokes, an added approval gives only that warning. `wrap_tool_call` and
     `interrupt_mode="per_call"` cover every unfinished call.
+
+    Give each graph a name, as in `compile(name="review")`. A strict run is held if a graph would get the turn of one
+    with another name. Two unnamed graphs count as different only if they share no node, or none of their tools.
 
     A turn fails if a deploy has removed or moved a node at which it continues. To notice that in a subgraph which your
     code invokes, `run_graph` wraps the methods `stream` and `astream` of all graphs in the process.
@@ -264,7 +267,10 @@ async def run_graph(
 
 
 class _Asked(TypedDict):
-    """An interrupt as it is stored. Ids can repeat, so `key` adds the `count` of its task's answers and a digest."""
+    """An interrupt as it is stored. Ids can repeat, so `key` adds the `count` of its task's answers and a digest.
+
+    `effects_of` is the label of an unfinished task or tool around it that has had an effect, or "".
+    """
 
     key: str
     task: str
@@ -275,6 +281,7 @@ class _Asked(TypedDict):
     tools: list[str]
     tool_schemas: ToolSchemas
     calls_before: dict[str, int]
+    effects_of: str
 
 
 _Answer: TypeAlias = tuple[_Asked, object]
@@ -319,6 +326,7 @@ class _Turn:
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
         self._questions: dict[str, tuple[str, int]] = {}
         """By an interrupt's key, the step that asks it, and where an earlier execution has stored it, or else 0."""
+        self._open_interrupts: list[_Asked] = []
         self._declined: set[str] = set()
         """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
@@ -377,6 +385,8 @@ class _Turn:
         except asyncio.CancelledError:
             self._reruns.note_failure()
             suspension = self._execution.suspension
+            if not (suspension.over.done() or REFUSE_WRITE.get()):
+                self._warn_of_skipped_cleanup()
             if not (suspension.over.done() or REFUSE_WRITE.get() or self._loop.is_subagent):
                 with suspension.calling(self._scope), self._scope.order.looking(), outside_runs():
                     await self._revise_cut_text(given)
@@ -388,7 +398,7 @@ class _Turn:
         in_steps, times = set[str](), Counter[str]()
         for number in itertools.count():
             end = await self._call("graph.run", number, partial(self._advance, given, answers))
-            asked = end["interrupts"]
+            asked = self._open_interrupts = end["interrupts"]
             tasks = {each["task"]: _is_approval(each) for each in asked}
             self._scope.run.replay.divergence.interrupted[self._name] = tasks
             if not asked:
@@ -413,6 +423,7 @@ class _Turn:
                 self._defaults.asked.update(each.get("tool_schemas", {}))
                 # The answers after a changed question no longer count.
                 answers.setdefault(each["task"], [])[each["count"] :] = [(each, answer)]
+            self._open_interrupts = []
         self._unsaved.withdraw()
         return await self._output(end["checkpoint"])
 
@@ -428,17 +439,20 @@ class _Turn:
     async def _continues(self, begun: list[Any]) -> bool:
         """Return whether the graph continues the turn with this first step. Otherwise, the loop is now a new turn.
 
-        If a graph of another name has begun it, a strict run is held until someone chooses, and any other run fails.
+        If another graph has begun it, a strict run is held until someone chooses, and any other run fails. A graph
+        without a name is known only by its nodes and tools, so it gives any other run just a warning.
         """
-        scope, replay, (*_, old_name, _, home) = self._scope, self._scope.run.replay, begun
-        key = digest_of(["renamed", home, self._graph.get_name()])
-        if old_name == self._graph.get_name() or replay.notes.get(BEGUN, key):
+        scope, replay, (*_, old_name, old_shape, home) = self._scope, self._scope.run.replay, begun
+        key, has_name = digest_of(["renamed", home, self._graph.get_name()]), old_name == self._graph.get_name()
+        is_unlike = old_name == _DEFAULT_NAME and has_nothing_in_common(old_shape, self._shape)
+        if (has_name and not is_unlike) or replay.notes.get(BEGUN, key):
             return True
+        other = "an unnamed graph with other nodes or tools" if has_name else f"the graph {old_name!r}"
         stored = replay.stored.get(first_call_name("graph.begin", 0, *home))
         if stored and replay.divergence.is_strict and (decide := replay.divergence.decide):
             label, cancellation = f"the graph {self._graph.get_name()!r}", self._execution.cancellation
             problem = (
-                f"it runs {label} in a turn that the graph {old_name!r} has begun. Unless that graph was only renamed, "
+                f"it runs {label} in a turn that {other} has begun. Unless that graph was only renamed, "
                 f"{NEW_TURN}{_ENDS_STORED_TURN}"
             )
             # With another input too, it may be an inserted graph, so `keep` isn't offered.
@@ -459,6 +473,12 @@ class _Turn:
                     else:
                         await cast("LoopInput", self._loop.given).repeat(stored, 0, decision)
                     return decision.keeps
+        if has_name:
+            replay.notes.warn(
+                f"a graph has got the turn that {other} has begun. If it is another graph, its result is wrong and "
+                "its work isn't done. Compile each graph with a name of its own"
+            )
+            return True
         raise Invalid(f"this turn began with a graph named {old_name!r}. Bring that name back and retry the run")
 
     async def _call(
@@ -484,6 +504,13 @@ class _Turn:
             self._scope.run.replay.notes.warn(_NO_AS_TEXT)
         if answer is False or (_is_approval(asked) and self._is_needed(asked, answer)):
             self._declined.add(asked["key"].partition(":")[0])
+
+    def _warn_of_skipped_cleanup(self) -> None:
+        for label in sorted({each.get("effects_of", "") for each in self._open_interrupts} - {""}):
+            self._scope.run.replay.notes.warn(
+                f"a turn was cut off while {label} was waiting at an interrupt after an effect, so any cleanup in it "
+                "hasn't run. Check what it has left. Cleanup is safest in the workflow itself"
+            )
 
     async def _warn_of_lost_answers(self) -> None:
         """Only the code of a task knows what a no means for the conversation, and that task won't finish now."""
@@ -525,9 +552,10 @@ class _Turn:
             else:
                 unused = {each[0]["key"]: each for of_task in answers.values() for each in of_task}
             value: Any = Command(resume=dict(self._resume(*unused.pop(key)) for key in due)) if due else None
+            recursion = None
             if found := await self._continued(scope):
                 count = pause.key if answers or self._execution.retries else ""
-                await self._continuation.check_recursion(found, self._config, self._at_start(), count)
+                recursion = await self._continuation.recursion_limit(found, self._config, self._at_start(), count)
                 await note_continued_approvals(self._saver, found)
             else:
                 self._next_turn = NextTurn(self._graph, self._start, scope.run.warn)
@@ -541,6 +569,7 @@ class _Turn:
                 InvokedShapes(scope.run, self._name, self._shape),
                 on_key=self._reruns.check_key,
                 on_tool=on_tool,
+                recursion=recursion,
                 is_subagent=self._loop.is_subagent,
             )
             needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
@@ -709,6 +738,7 @@ class _Turn:
                     tools=interrupts.tools_in(raised.value),
                     tool_schemas=self._defaults.present(self._ns_of(id_), raised.value),
                     calls_before=tasks.answers.counts(task),
+                    effects_of=tasks.interrupted[id_].with_effects() if id_ in tasks.interrupted else "",
                 )
             )
         return asked

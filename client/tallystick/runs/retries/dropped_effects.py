@@ -42,6 +42,11 @@ class Effects:
         self._unnoted: list[tuple[NoteList, list[str]]] = [(self._noted, [scope.identity])] if had_own_key else []
         scope.had_key = lambda: had_own_key or [scope.identity] in self._noted.values()
 
+    @property
+    def has_any(self) -> bool:
+        """Whether the attempt has begun an effect."""
+        return bool(self._names)
+
     def add(self, action: Action) -> None:
         """Record a call in the attempt, or in one of its steps. Any thread may call this."""
         if not (action.uses_key or action.name.startswith(ONCE) or action.label.startswith((*ADDRESSED, CHILD))):
