@@ -42,8 +42,8 @@ class Snapshot(NamedTuple):
     Attributes:
         data: covers the public attributes of the context, and of the dataclasses and models in it.
         whole: also covers their private ones, and those of other objects, which are often caches or clients. Of a
-            library's objects, it covers only the public ones. The workflow's own package counts as no library, even
-            if it is installed.
+            library's objects, it covers only the public ones, and only outside other objects. The workflow's own
+            package counts as no library, even if it is installed.
     """
 
     data: str
@@ -121,8 +121,10 @@ def _digest(context: object, own_package: str, *, is_whole: bool) -> str:
             continue
         elif is_record(value) or value is context:
             parts = _attributes(value, with_private=is_whole)
-        elif is_object := objects_left > 0:
-            parts = _attributes(value, with_private=not _is_of_library(type(value).__module__, own_package))
+        elif is_whole:
+            is_own = not _is_of_library(type(value).__module__, own_package)
+            if is_object := is_own or objects_left > 0:
+                parts = _attributes(value, with_private=is_own)
         inner = islice(parts, OUTLINED_VALUES - len(values))
         values += [(f"{path}/{name}", each, objects_left - is_object) for name, each in inner]
     return digest_of(repr(found))

@@ -164,7 +164,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
 
     A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
     dataclasses and models, a strict run is held before its next tool or effect, and `repeat` continues without them. A
-    change to a private attribute, or directly within another object, only gives a warning. Deeper ones aren't noticed.
+    change to a private attribute, or within an object of another class, only gives a warning. One deep within a
+    library's object isn't noticed.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
