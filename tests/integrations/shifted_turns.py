@@ -88,6 +88,22 @@ def check_shared_key(translate, old, new):
     with_worker(scenario)
 
 
+def check_removed_turn(say):
+    """`say(text, options)` runs a turn with one key. A deploy drops the first while the next waits for a permit."""
+    options = {"model_calls": {"limit": tallystick.Limit("provider", rate=1, per_s=100)}}
+
+    async def body(_agent):
+        for text in ["Hello", "A"] if code.prompt == "old" else ["A"]:
+            await say(text, options)
+
+    async def scenario(_cluster, client):
+        run = await deploy_during(client, body)
+        await asyncio.sleep(110)
+        assert "have changed places" in (await is_held(run)).detail
+
+    with_worker(scenario)
+
+
 LANGUAGES = [(["fr"], ["de", "fr"]), (["de", "fr"], ["fr", "de"]), (["de", "fr"], ["fr"]), (["de", "fr"], ["DE", "FR"])]
 
 

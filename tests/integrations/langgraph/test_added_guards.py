@@ -210,3 +210,29 @@ def test_the_check_reports_an_approval_that_is_added_to_an_open_question():
         assert "needed for tool/mail" in (await client.check_runs(chat))[0].problem
 
     simulate(scenario)
+
+
+def test_the_check_reports_that_one_of_two_calls_of_a_tool_has_lost_its_approval():
+    class PayingTwice(Model):
+        async def parts(self, _messages):
+            for amount in (10, 100):
+                yield SimpleNamespace(id=str(amount), name="pay", arguments={"amount": amount})
+
+    def deploy_with(threshold):
+        rule = {
+            "allowed_decisions": ["approve", "reject"],
+            "when": lambda it: it.tool_call["args"]["amount"] > threshold,
+        }
+        deploy(
+            agents.create_agent(PayingTwice(), [pay], middleware=[middleware.HumanInTheLoopMiddleware({"pay": rule})])
+        )
+
+    async def scenario(_cluster, client):
+        deploy_with(5)
+        async with client.worker(chat):
+            await has_status(await client.agent("ann").start(chat, "Pay."), "waiting")
+        assert (await client.check_runs(chat))[0].is_unchanged
+        deploy_with(50)
+        assert "tool/pay" in (await client.check_runs(chat))[0].problem
+
+    simulate(scenario)

@@ -1,12 +1,16 @@
 """Turns that a deploy or a retry gives to another call."""
 
+import asyncio
+
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 
+import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import pay
 from tests.integrations.langgraph import test_run_graph
 from tests.integrations.langgraph.test_run_graph_deploys import idle
+from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item, deploy_during, paid, with_worker
 from tests.simulated.workflows.test_deploys import code, is_held
 
@@ -54,4 +58,32 @@ class TestGraph(ShiftedTurns):
             await run.result(timeout_s=120)
             assert paid() == "A" * (difference == "tools")
 
+        with_worker(scenario)
+
+    def test_an_unnamed_graph_does_not_get_a_turn_from_before_the_last_wait(self):
+        async def body(agent):
+            if code.prompt == "old":
+                await self.say(agent, "A")
+            await agent.receive()
+            await self.say(agent, "A")
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            assert "in front of the last wait" in (await is_held(run)).detail
+
+        with_worker(scenario)
+
+    def test_a_scheduled_run_warns_if_it_continues_the_thread_of_an_earlier_one(self):
+        async def body(agent):
+            await self.say(agent, "Hello", key="customer")
+            runs.append(tallystick.current_run().id)
+
+        async def scenario(_cluster, client):
+            await client.agent("ann").schedule("often", replayed, cron="* * * * *")
+            await asyncio.sleep(150)
+            infos = [await client.agent("ann").get_run(each).info() for each in [*dict.fromkeys(runs)][:2]]
+            assert [["this scheduled run" in each for each in info.warnings] for info in infos] == [[], [True]]
+
+        runs, PROGRAM["body"] = [], body
         with_worker(scenario)

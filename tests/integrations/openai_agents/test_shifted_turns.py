@@ -4,7 +4,13 @@ import pytest
 
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent
 from tests.integrations.openai_agents import test_durable
-from tests.integrations.shifted_turns import LANGUAGES, ShiftedTurns, check_shared_key, check_skipped_item
+from tests.integrations.shifted_turns import (
+    LANGUAGES,
+    ShiftedTurns,
+    check_removed_turn,
+    check_shared_key,
+    check_skipped_item,
+)
 
 
 class TestSession(ShiftedTurns):
@@ -32,3 +38,6 @@ class TestSession(ShiftedTurns):
             await run_agent(test_durable.bot().clone(instructions=language), "A", key="text")
 
         check_shared_key(translate, old, new)
+
+    def test_a_turn_that_waits_for_a_permit_does_not_get_a_removed_one_with_its_key(self):
+        check_removed_turn(lambda text, options: run_agent(test_durable.bot(), text, key="text", **options))

@@ -10,7 +10,13 @@ from tallystick.integrations.pydantic_ai import TallystickConversationStore
 from tests.integrations.durable_scenario import pay, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai import test_durable
-from tests.integrations.shifted_turns import LANGUAGES, ShiftedTurns, check_shared_key, check_skipped_item
+from tests.integrations.shifted_turns import (
+    LANGUAGES,
+    ShiftedTurns,
+    check_removed_turn,
+    check_shared_key,
+    check_skipped_item,
+)
 
 
 class TestTurn(ShiftedTurns):
@@ -40,6 +46,11 @@ class TestTurn(ShiftedTurns):
             await test_durable.bot().run("A", instructions=language, metadata={"tallystick_key": "text"})
 
         check_shared_key(translate, old, new)
+
+    def test_a_turn_that_waits_for_a_permit_does_not_get_a_removed_one_with_its_key(self):
+        check_removed_turn(
+            lambda text, options: test_durable.bot(**options).run(text, metadata={"tallystick_key": "text"})
+        )
 
     @pytest.mark.parametrize("key", [None, "turn"])
     def test_reworded_instructions_hold_no_run_and_a_key_avoids_the_warning(self, key):

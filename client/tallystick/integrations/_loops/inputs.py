@@ -196,6 +196,7 @@ class LoopInput:
                 with self._calling():
                     await self._check_turn(label, place)
                 self._report_replaced_turn(label, place)
+                self._note_later_turn(label, place)
                 if self._series and self._series.repeats_input(self.digest):
                     warn_once(_LOOKS_EQUAL.format(self._name))
             self._is_checked = True
@@ -220,6 +221,13 @@ class LoopInput:
             "has got the wrong turn. A new wording is harmless. If your own code starts that agent, give each turn a "
             "key that names its item"
         )
+
+    def _note_later_turn(self, label: str, place: JSON) -> None:
+        """Note the input of a further turn with one key. While it waits for a permit, no stored call shows that."""
+        if self.id[1] and self.count > 1 and self._scope.run.workflow and not self._first_call(label, place):
+            key, inputs = _opened_key(self._name_at(label, place, self.count)), Inputs(self.digest, self._prompt)
+            if not is_dry_run():
+                self._replay.notes.replace(BEGUN, key, inputs._asdict())
 
     def _report_replaced_turn(self, label: str, place: JSON) -> None:
         for each in self._moves.displaced if self.count < 0 and not self._scope.inside else ():
@@ -275,8 +283,10 @@ class LoopInput:
             await self._ask_about([taken], _SHARES_KEY, advice)
             return True
         if turn and self._is_replayed(turn):
-            following = self._replay.stored.get(self._name_at(label, place, self.count + 1))
-            is_early = following is not None and await stored(following) == given
+            if following := self._replay.stored.get(name := self._name_at(label, place, self.count + 1)):
+                is_early = await stored(following) == given
+            else:
+                is_early = bool((opened := notes.get(BEGUN, _opened_key(name))) and opened.value[part] == given)
             is_early &= notes.get(BEGUN, _reworded_key(turn, given)) is None
             if (is_early or notes.get(BEGUN, _taken_key(turn))) and await stored(turn) != given:
                 await self._diverge(turn, place, _SHARES_KEY, _ONLY_IF_INSERTED)
@@ -505,6 +515,10 @@ def _kept_key(turn: StoredCall) -> str:
 def _reworded_key(turn: StoredCall, prompt: str) -> str:
     """Return the key of the note that the code which has begun the next turn gave both turns this prompt."""
     return digest_of(["reworded", turn.name, prompt])
+
+
+def _opened_key(first_call: str) -> str:
+    return digest_of(["opened", first_call])
 
 
 def _taken_key(turn: StoredCall) -> str:

@@ -47,9 +47,9 @@ async def check_approvals(root: Pregel[Any], shape: Shape, config: RunnableConfi
                 await check(inner, old[task.name]["inner"], await root.aget_state(task.state))
             elif task.name == _NODE:
                 needed = await _tools_to_approve(root, graph, state, config, context)
-                if lost := set(tools_in(asked)) - needed.keys():
+                if lost := Counter(tools_in(asked)) - needed:
                     raise lost_answer_error(f"tool/{min(lost)}")
-                if added := needed.keys() - tools_in(asked):
+                if added := needed - Counter(tools_in(asked)):
                     raise Invalid(
                         f"an approval is now needed for tool/{min(added)}, which changes a question that is open. The "
                         "run continues only if that question gets a yes, so let it finish before you deploy"

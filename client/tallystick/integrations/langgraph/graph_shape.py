@@ -56,12 +56,13 @@ def shape_of(graph: object) -> Shape:
 
 def has_nothing_in_common(old: Shape, new: Shape) -> bool:
     """Return whether two graphs share no node, or both have tools and share none of them."""
-    old_tools, new_tools = _tools_of(old), _tools_of(new)
+    old_tools, new_tools = tools_of(old), tools_of(new)
     shares_no_tool = bool(old_tools and new_tools) and old_tools.isdisjoint(new_tools)
     return shares_no_tool or old.keys() & new.keys() == {START}
 
 
-def _tools_of(shape: Shape) -> set[str]:
+def tools_of(shape: Shape) -> set[str]:
+    """Return the names of the tools in a graph's own nodes."""
     return {tool for node in shape.values() for tool in node["tools"]}
 
 
@@ -177,7 +178,7 @@ def _lost_tools(found: CheckpointTuple, old: Shape, new: Shape) -> set[str]:
                 calls[channel] = {each["id"]: each["name"] for each in message.tool_calls}
             elif isinstance(message, ToolMessage):
                 calls.get(channel, {}).pop(message.tool_call_id, None)
-    return {name for each in calls.values() for name in each.values()} & (_tools_of(old) - _tools_of(new))
+    return {name for each in calls.values() for name in each.values()} & (tools_of(old) - tools_of(new))
 
 
 def _values(found: CheckpointTuple) -> list[tuple[str, Any]]:

@@ -25,6 +25,7 @@ from tallystick.workflows.execution import Execution
 
 _OWNER: Final = "tallystick_owner"
 _GRAPH: Final = "tallystick_graph"
+_RUN: Final = "tallystick_workflow_run"
 
 
 @dataclass
@@ -83,6 +84,11 @@ class TurnThread:
         owner = await self._mark(saver, thread_id, str(metadata.get(_OWNER)))
         if newest and self._is_default:
             self._warn_if_not_reset(given, newest.checkpoint["channel_values"])
+            if cast("Execution", run.execution).scheduled and metadata.get(_RUN, run.name) != run.name:
+                run.warn(
+                    f"this scheduled run continues the thread of the graph {self._graph.get_name()!r} from an earlier "
+                    "run, so its state grows each time. Pass a new thread_id for each run, or a fixed one to keep that"
+                )
             if _GRAPH in metadata and metadata[_GRAPH] != self._graph.get_name():
                 self._warn_of_other_graph(str(metadata[_GRAPH]))
         return thread_id, newest.checkpoint["id"] if newest else "", owner
@@ -92,7 +98,7 @@ class TurnThread:
 
     def metadata(self, owner: str) -> dict[str, str]:
         """Return what the turn's checkpoints have to store for the `begin` of the next turn."""
-        return {_OWNER: owner, _GRAPH: self._graph.get_name()}
+        return {_OWNER: owner, _GRAPH: self._graph.get_name(), _RUN: self._scope.run.name}
 
     async def _mark(self, saver: TallystickSaver, thread_id: str, last_owner: str) -> str:
         """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""

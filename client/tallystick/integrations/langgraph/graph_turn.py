@@ -55,7 +55,7 @@ from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_reruns import Reruns
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
-from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, has_nothing_in_common, shape_of
+from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, has_nothing_in_common, shape_of, tools_of
 from tallystick.integrations.langgraph.graph_state import (
     check_stored_values,
     unknown_fields,
@@ -87,6 +87,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.delays import STORED_PAUSE_S
 from tallystick.workflows.execution import Execution, execution_of
@@ -179,7 +180,8 @@ async def run_graph(
     `interrupt_mode="per_call"` cover every unfinished call.
 
     Give each graph a name, as in `compile(name="review")`. A strict run is held if a graph would get the turn of one
-    with another name. Two unnamed graphs count as different only if they share no node, or none of their tools.
+    with another name. Two unnamed graphs count as different only if they share no node or none of their tools, or if
+    the code now waits before it runs the graph. Their models and system prompts can't be compared.
 
     A turn fails if a deploy has removed or moved a node at which it continues. To notice that in a subgraph which your
     code invokes, `run_graph` wraps the methods `stream` and `astream` of all graphs in the process.
@@ -260,9 +262,11 @@ async def run_graph(
         # A config that a node passes on also has LangGraph's own entries, which differ each time.
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
         thread = TurnThread(scope, graph, settings.get("thread_id"), key, is_subagent=loop.is_subagent)
-        loop.check_order([thread.id, graph.get_name(), sorted(graph.nodes), outline(context), outline(own)])
+        shape = shape_of(graph)
+        parts = [*sorted(graph.nodes), *sorted(tools_of(shape))]
+        loop.check_order([thread.id, graph.get_name(), parts, outline(context), outline(own)])
         thread.warn_if_shared()
-        turn = _Turn(scope, loop, graph, saver, options, config, context, thread)
+        turn = _Turn(scope, loop, graph, saver, options, config, context, thread, shape)
         return await turn.run(input, background={"conversation": thread.id, "config": outline(own)})
 
 
@@ -300,6 +304,7 @@ class _Turn:
         config: RunnableConfig,
         context: object,
         thread: TurnThread,
+        shape: Shape,
     ) -> None:
         self._thread = thread
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
@@ -331,7 +336,7 @@ class _Turn:
         """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
         self._defaults = GraphDefaults(scope, graph)
-        self._shape = self._stored_shape = shape_of(graph)
+        self._shape = self._stored_shape = shape
         graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
         for each in graphs:
             warn_of_untracked_fields(scope.run, each)
@@ -440,19 +445,18 @@ class _Turn:
         """Return whether the graph continues the turn with this first step. Otherwise, the loop is now a new turn.
 
         If another graph has begun it, a strict run is held until someone chooses, and any other run fails. A graph
-        without a name is known only by its nodes and tools, so it gives any other run just a warning.
+        without a name can't be recognized for certain, so it gives any other run just a warning.
         """
         scope, replay, (*_, old_name, old_shape, home) = self._scope, self._scope.run.replay, begun
         key, has_name = digest_of(["renamed", home, self._graph.get_name()]), old_name == self._graph.get_name()
-        is_unlike = old_name == _DEFAULT_NAME and has_nothing_in_common(old_shape, self._shape)
-        if (has_name and not is_unlike) or replay.notes.get(BEGUN, key):
-            return True
-        other = "an unnamed graph with other nodes or tools" if has_name else f"the graph {old_name!r}"
         stored = replay.stored.get(first_call_name("graph.begin", 0, *home))
+        other = self._other_unnamed(old_shape, stored) if has_name else f"the graph {old_name!r}"
+        if not other or replay.notes.get(BEGUN, key):
+            return True
         if stored and replay.divergence.is_strict and (decide := replay.divergence.decide):
             label, cancellation = f"the graph {self._graph.get_name()!r}", self._execution.cancellation
             problem = (
-                f"it runs {label} in a turn that {other} has begun. Unless that graph was only renamed, "
+                f"it runs {label} in a turn that {other} has begun. Unless this is still that graph, "
                 f"{NEW_TURN}{_ENDS_STORED_TURN}"
             )
             # With another input too, it may be an inserted graph, so `keep` isn't offered.
@@ -480,6 +484,16 @@ class _Turn:
             )
             return True
         raise Invalid(f"this turn began with a graph named {old_name!r}. Bring that name back and retry the run")
+
+    def _other_unnamed(self, old_shape: Shape, begin: StoredCall | None) -> str:
+        """Describe the unnamed graph that has begun the turn if it seems to be another one, or else return ""."""
+        if self._graph.get_name() != _DEFAULT_NAME:
+            return ""
+        if has_nothing_in_common(old_shape, self._shape):
+            return "an unnamed graph with other nodes or tools"
+        waited_seq = self._scope.run.replay.newest_outcomes.of_own_waits(self._scope)
+        is_late = begin and begin.seq and waited_seq > begin.seq and not self._scope.inside
+        return "an unnamed graph in front of the last wait" if is_late else ""
 
     async def _call(
         self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], asked: _Asked | None = None

@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
+from tallystick.runs.identity import EVENT_WAITS
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
@@ -90,6 +91,7 @@ class NewestOutcomes:
 
     def __init__(self) -> None:
         self._by_task: WeakKeyDictionary[object, dict[str, float]] = WeakKeyDictionary()
+        self._waits_by_task: WeakKeyDictionary[object, dict[str, float]] = WeakKeyDictionary()
         self._by_label: dict[str, float] = {}
         self._by_scope: dict[tuple[str, str], float] = {}
 
@@ -97,6 +99,9 @@ class NewestOutcomes:
         """Record that the code in a scope has got an outcome. The task is the current one by default."""
         seqs = self._by_task.setdefault(task or asyncio.current_task(), {})
         seqs[scope.id] = max(seqs.get(scope.id, 0), seq)
+        if label in EVENT_WAITS:
+            waits = self._waits_by_task.setdefault(task or asyncio.current_task(), {})
+            waits[scope.id] = max(waits.get(scope.id, 0), seq)
         self._by_label[label] = max(self._by_label.get(label, 0), seq)
         self._by_scope[scope.id, label] = max(self.of_labels(scope, [label]), seq)
         node = _NODE.get()
@@ -108,6 +113,10 @@ class NewestOutcomes:
     def of_tasks(self, scope: Scope, tasks: Iterable[object]) -> float:
         """Return the seq of the newest outcome that one of these tasks has got in a scope, or 0."""
         return max((self._by_task.get(task, {}).get(scope.id, 0) for task in tasks if task), default=0)
+
+    def of_own_waits(self, scope: Scope) -> float:
+        """Do the same for the waits of the current task, apart from those for a permit."""
+        return self._waits_by_task.get(asyncio.current_task(), {}).get(scope.id, 0)
 
     def of_labels(self, scope: Scope, labels: Iterable[str]) -> float:
         """Do the same for the calls with these labels."""
