@@ -41,7 +41,8 @@ class Continuation:
         if not (found and due):
             return
         tasks: Sequence[PregelTask] = ()
-        if not (problem := obstacle(found, old, new, tasks)):  # LangGraph can't read the state of some changed joins.
+        # The other checks come first, since LangGraph can't list the tasks after some changes of a join.
+        if not (problem := obstacle(found, old, new, tasks=())):
             tasks = (await self._graph.aget_state(at)).tasks
             problem = obstacle(found, old, new, tasks)
         if problem:
