@@ -839,7 +839,7 @@ class SyncClient:
     def verify_contexts(
         self, name: str = "", *, everywhere: bool = False, deep: bool = False, timeout_s: float | None = None
     ) -> Verified:
-        """Check whether all voters hold identical documents. Documents that are being edited can differ briefly.
+        """Check whether all voters hold identical documents. They can differ briefly after an edit or a compaction.
 
         Args:
             name: check only this context; "": all of them.
