@@ -17,7 +17,14 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import ADDRESSED, CANDIDATES, Candidates, is_adapters_marker, repeat_key
+from tallystick.runs.changes.candidates import (
+    ADDRESSED,
+    CANDIDATES,
+    Candidates,
+    is_adapters_marker,
+    is_of_program,
+    repeat_key,
+)
 from tallystick.runs.changes.mix_ups import MixUps, is_later_read
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
@@ -36,6 +43,7 @@ from tallystick.runs.lanes import Moment, are_parallel, here
 from tallystick.runs.log import RunLog, returning
 from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.notes import BEGUN, DIVERGED, KEPT, PASSED, Note, Notes
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
@@ -336,8 +344,21 @@ class Divergence:
             for each in await self.mix_ups.left_over([each for each in unasked if not self.follows_failure(each)]):
                 self._notes.warn(_LEFT_OVER.format(each.label))
                 self.mixed_up.append(each)
+            await self._warn_of_unmarked_effects(scope, unasked)
         if left or self.mixed_up:
             await self._notes.write()
+
+    async def _warn_of_unmarked_effects(self, scope: Scope, unasked: list[StoredCall]) -> None:
+        """Log the steps that have run again with other arguments, if they returned nothing and so must have acted."""
+        replay = scope.run.replay
+        for label, each in {each.label: each for each in unasked if replay.has_result(each.name)}.items():
+            if label not in replay.made_labels or each.origin.effect or not is_of_program(scope, label):
+                continue
+            if not self.follows_failure(each) and (found := await replay.log.find(each.name)) and found.result is None:
+                warn_once(
+                    f"step {label} has run again with other arguments in a replay. It returns nothing, so it may have "
+                    "sent or changed something twice. Give it the parameter effect_key, so that a strict run is held"
+                )
 
     def note_retry_after_cleanup(self, retries: int) -> None:
         """Record that the error before this retry was followed by an effect, which the retry needn't ask for."""

@@ -99,3 +99,5 @@ def _report(connection: Connection, results: Sequence[RunCheck]) -> None:
         )
     if not (unchecked or connection.as_json):
         click.echo(f"No open run would repeat an effect ({len(results)} checked).")
+        if results:
+            click.echo("A step that neither has once_per nor uses an effect_key doesn't count, and may run again.")
