@@ -15,7 +15,7 @@ from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import ASKED, WAIT
-from tallystick.runs.questions import Question, Questions
+from tallystick.runs.questions import Question, Questions, warn_if_like_approval
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller
 from tallystick.runs.tool_questions import unshared_id, with_suffix
@@ -63,6 +63,8 @@ class Asking:
 
     async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
         """Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer."""
+        if not caller.scope.asks_for_framework:
+            warn_if_like_approval(value)
         if own_id is not None:
             self.own_ids.add(own_id)
         own_id = own_id and unshared_id(caller.scope, own_id)

@@ -37,6 +37,7 @@ from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFo
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.runs.identity import ONCE
 from tallystick.runs.json_conversion import sent_shape
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
 from tallystick.v1 import state_pb2
 
@@ -63,6 +64,27 @@ _REPEAT_ANSWER: Final = f"{WITH_PINNED_KEY} `NotFound` then means that the quest
 _LAST_UNIX_MS: Final = 253_370_764_800_000  # the year 9999, the last one of `datetime`
 
 logger = logging.getLogger(__name__)
+
+
+def tools_named_in(value: JSON) -> frozenset[str] | None:
+    """Return the tools in the value of a question if it has the form of a framework's approval, or else None."""
+    match value:
+        case {"tool": str(name), "arguments": _, **rest} if rest.keys() <= {"metadata"}:
+            return frozenset({name})
+        case {"type": "tool_approval", "name": str(name)}:
+            return frozenset({name})
+        case {"action_requests": list(calls)}:
+            return frozenset(str(each.get("name")) for each in calls if isinstance(each, dict)) or None
+    return None  # An empty set would pass a test for a subset of the allowed tools.
+
+
+def warn_if_like_approval(value: JSON) -> None:
+    """Take the value of a question that the program asks itself."""
+    if tools_named_in(value):
+        warn_once(
+            "a question of your own has the form of a tool's approval, so a policy that lets users approve that tool "
+            "by `question.tools` lets them answer it too. If it is meant for someone else, put it under another key"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,15 +138,14 @@ class Question:
         start of the request under "shortened". Outside `run_graph`, `tools` is None for such approvals, as it is for
         encrypted ones. So name the tools that someone may approve, rather than those that she may not.
 
+        The names are read from the question's value. So a question of your own counts too if it has the exact form of
+        an approval, such as `{"tool": ..., "arguments": ...}`. Give it a further key, and put any dict that a user has
+        supplied under a key of your own.
+
         Example:
             Policy(..., answer=lambda request, question: question.tools == {"change_address"})
         """
-        match self.value:
-            case {"tool": str(name), "arguments": _} | {"type": "tool_approval", "name": str(name)}:
-                return frozenset({name})
-            case {"action_requests": list(calls)}:
-                return frozenset(str(each.get("name")) for each in calls if isinstance(each, dict)) or None
-        return None  # An empty set would pass a test for a subset of the allowed tools.
+        return tools_named_in(self.value)
 
     def is_same(self, other: Question) -> bool:
         """Return whether both ask the same, so that an answer to one counts for the other."""

@@ -416,6 +416,7 @@ async def test_she_approves_the_allowed_tools_and_changes_no_call(http, client):
         "batch": {"action_requests": [move, move]},
         "mixed": {"action_requests": [move, refund]},
         "text": "move",
+        "manager": {"tool": "move", "arguments": {}, "needs": "manager"},
     }
     for question_id, value in values.items():
         with pytest.raises(TimeoutError):

@@ -226,7 +226,7 @@ class Loop:
                 self._may_have_run[str(place)] = True
             _scope().may_suspend = (may_suspend or is_tool) and outer.may_suspend
             if only_asks:  # The loop sees to this answer, and not a tool around it.
-                _scope().on_call = lambda _action: None
+                _scope().on_call, _scope().asks_for_framework = lambda _action: None, True
             elif may_suspend or is_tool:
                 _scope().blocking_agent = partial(_blocking_agent, ToolPortal(), outer.run.cancels.new_task())
             work = partial(call_checked, _scope(), label, body) if is_tool and outer.run.workflow else body

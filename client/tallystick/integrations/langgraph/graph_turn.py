@@ -85,6 +85,7 @@ from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
+from tallystick.runs.questions import warn_if_like_approval
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -538,6 +539,8 @@ class _Turn:
                 self._loop.warn_of_loss("it could act on an answer that wasn't yes")
 
     async def _ask(self, asked: _Asked) -> object:
+        if not _is_approval(asked):
+            warn_if_like_approval(asked["value"])
         return await cast("Agent", self._scope.run.given_agent).ask(asked["value"], response_schema=asked["schema"])
 
     async def _advance(self, given: object, answers: Mapping[str, list[_Answer]]) -> dict[str, Any]:
