@@ -12,6 +12,7 @@ from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status
 from tests.simulated.workflows.test_deploys import code, is_held, think
 from tests.simulated.workflows.test_turn_inputs import look_up
+from tests.wait import until
 
 HOLD_S = 20
 
@@ -98,7 +99,11 @@ def check_removed_turn(say):
 
     async def scenario(_cluster, client):
         run = await deploy_during(client, body)
-        await asyncio.sleep(110)
+
+        async def has_been_held():
+            return (await run.info()).is_held
+
+        await until(has_been_held, within_s=200, what="the run has got its permit, and is held")
         assert "have changed places" in (await is_held(run)).detail
 
     with_worker(scenario)

@@ -1,7 +1,5 @@
 """Turns that a deploy or a retry gives to another call."""
 
-import asyncio
-
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 
@@ -13,6 +11,7 @@ from tests.integrations.langgraph.test_run_graph_deploys import idle
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item, deploy_during, paid, with_worker
 from tests.simulated.workflows.test_deploys import code, is_held
+from tests.wait import until
 
 
 class TestGraph(ShiftedTurns):
@@ -81,7 +80,8 @@ class TestGraph(ShiftedTurns):
 
         async def scenario(_cluster, client):
             await client.agent("ann").schedule("often", replayed, cron="* * * * *")
-            await asyncio.sleep(150)
+            await until(lambda: len(set(runs)) == 2, within_s=150, what="two runs have had their turns")
+            await client.agent("ann").get_run(runs[-1]).result(timeout_s=30)
             infos = [await client.agent("ann").get_run(each).info() for each in [*dict.fromkeys(runs)][:2]]
             assert [["this scheduled run" in each for each in info.warnings] for info in infos] == [[], [True]]
 

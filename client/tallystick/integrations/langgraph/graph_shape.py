@@ -68,7 +68,7 @@ def tools_of(shape: Shape) -> set[str]:
 
 def due_nodes(found: CheckpointTuple | None) -> set[str]:
     """Return the nodes at which a checkpoint continues, and those to which its finished tasks lead."""
-    values = _values(found) if found else []
+    values = stored_values(found) if found else []
     joined = {name.rpartition(":")[2] for name, nodes in _arrivals(values).items() if _is_complete(name, nodes)}
     return _led_to(values) | joined
 
@@ -116,7 +116,7 @@ def obstacle(found: CheckpointTuple, old: Shape, new: Shape, tasks: Sequence[Pre
 
 def _broken_join(found: CheckpointTuple, old: Shape, new: Shape) -> str:
     """Return a node that would lose what its join has stored, or that couldn't read it any more, or else ""."""
-    stored = _arrivals(_values(found))
+    stored = _arrivals(stored_values(found))
     for end in sorted(old.keys() & new.keys()):
         for starts in old[end]["joins"]:
             if (arrivals := stored.get(f"{_JOIN}{'+'.join(starts)}:{end}")) is None:
@@ -172,7 +172,7 @@ def _lost_edges(
 def _lost_tools(found: CheckpointTuple, old: Shape, new: Shape) -> set[str]:
     """Return the tools that only the old graph has, and whose calls in the last reply still lack their results."""
     calls: dict[str, dict[str | None, str]] = {}
-    for channel, value in _values(found):
+    for channel, value in stored_values(found):
         for message in value if isinstance(value, list) else [value]:
             if isinstance(message, AIMessage):
                 calls[channel] = {each["id"]: each["name"] for each in message.tool_calls}
@@ -181,7 +181,8 @@ def _lost_tools(found: CheckpointTuple, old: Shape, new: Shape) -> set[str]:
     return {name for each in calls.values() for name in each.values()} & (tools_of(old) - tools_of(new))
 
 
-def _values(found: CheckpointTuple) -> list[tuple[str, Any]]:
+def stored_values(found: CheckpointTuple) -> list[tuple[str, Any]]:
+    """Return the channels and values of a checkpoint, followed by those that its tasks have written."""
     return [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
 
 

@@ -32,9 +32,7 @@ from tallystick.integrations.langgraph.graph_checks import (
     unchecked_reply,
     without_reply,
 )
-from tallystick.integrations.langgraph.graph_shape import (
-    due_nodes,
-)
+from tallystick.integrations.langgraph.graph_shape import due_nodes, stored_values
 from tallystick.integrations.langgraph.graph_storage import calling_checkpoints
 from tallystick.integrations.langgraph.interrupts import is_asked_per_call
 from tallystick.integrations.langgraph.names import TRIGGERS
@@ -128,8 +126,7 @@ class NextTurn:
         for task in newest.tasks:
             if task.result or not (isinstance(task.state, dict) and (found := await saver.aget_tuple(task.state))):
                 continue
-            writes = [*found.checkpoint["channel_values"].items(), *(each[1:] for each in found.pending_writes or ())]
-            for name, value in writes:
+            for name, value in stored_values(found):
                 is_empty = isinstance(value, Sized) and not len(value)  # A field with a reducer begins like that.
                 if name in names and not is_empty and content_digest(value) != content_digest(earlier.get(name)):
                     self._warn_of_discarded(name, given, f"in its unfinished subgraph {task.name!r}")
