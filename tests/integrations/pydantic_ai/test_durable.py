@@ -496,8 +496,8 @@ def test_the_model_sees_aliases_and_hooks_get_a_warning(caplog):
     assert "hooks get the result of the tool 'find'" in caplog.text
 
 
-@pytest.mark.parametrize("value", [{"signature": b"abc"}, [b"\x89PNG\xff"]])
-def test_the_model_sees_bytes_as_it_does_outside_a_run(value):
+@pytest.mark.parametrize("value", [{"signature": b"abc"}, [b"\x89PNG\xff"], float("nan"), {"sim": 10**20, "rest": 1}])
+def test_the_model_sees_bytes_and_odd_numbers_as_it_does_outside_a_run(value):
     async def fetch():
         return value
 

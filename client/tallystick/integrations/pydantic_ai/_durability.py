@@ -10,12 +10,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final, cast
 from weakref import WeakSet
 
-from pydantic import ConfigDict, TypeAdapter
+from pydantic import TypeAdapter
 from pydantic_ai import (
     Agent,
     AgentRunResult,
@@ -82,6 +82,7 @@ from tallystick.integrations.pydantic_ai._cut_turns import has_cuts, last_cut
 from tallystick.integrations.pydantic_ai._hooked_results import keep_hooked_results, keep_refusals
 from tallystick.integrations.pydantic_ai._inserted_turns import note_turn
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
+from tallystick.integrations.pydantic_ai._tool_outcomes import dump_as_shown, load_outcome
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
 from tallystick.integrations.pydantic_ai._unsaved import note_finished
 from tallystick.integrations.pydantic_ai._unused_replies import check_finished, count_rejected, counted_if_cut, metered
@@ -522,7 +523,7 @@ class _Step:
                         loop.emit(reply.text or "")
             with _naming_tool(params.name) if is_tool else nullcontext():
                 has_result = is_tool and hasattr(result, "result")
-                dumped: Any = _dump_as_shown(result) if has_result else codec.dump(result)
+                dumped: Any = dump_as_shown(result) if has_result else codec.dump(result)
             if is_tool:
                 dumped |= found
                 if dumped["kind"] in _FAILED_KINDS:
@@ -530,7 +531,7 @@ class _Step:
                 if dumped["kind"] in (*_FAILED_KINDS, "tool_failed"):
                     ends_turn = dumped["kind"] in _FAILED_KINDS and ctx.last_attempt
                     await end_failed_tool(cast("Scope", CURRENT.get()), params.name, ends_turn=ends_turn)
-            if has_result and has_tool_hooks(ctx) and repr(codec.load(dumped).result) != repr(result.result):
+            if has_result and has_tool_hooks(ctx) and repr(load_outcome(codec, dumped).result) != repr(result.result):
                 warn_once(HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
@@ -558,7 +559,7 @@ class _Step:
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
             added += skipped
-        result = codec.load(stored)
+        result = load_outcome(codec, stored)
         if isinstance(reply := getattr(result, "response", result), ModelResponse):
             added = RunUsage(requests=1) + reply.usage
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
@@ -571,19 +572,6 @@ class _Step:
         if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
             await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result
-
-
-def _dump_as_shown(outcome: object) -> dict[str, Any]:
-    """Return a tool's outcome as JSON. Unlike the codec, keep the aliases and the Base64 that a model sees."""
-    kind: Any = type(outcome)
-    dump = partial(_list_adapter(kind).dump_python, [outcome], mode="json")
-    return {**dump()[0], "result": dump(by_alias=True)[0]["result"]}
-
-
-@cache
-def _list_adapter(kind: Any) -> TypeAdapter[Any]:
-    """Pydantic takes no settings for a dataclass itself."""
-    return TypeAdapter(list[kind], config=ConfigDict(ser_json_bytes="base64"))
 
 
 @contextmanager
@@ -680,7 +668,7 @@ def _keep_outcome(running: _AgentRun | None, ctx: RunContext[Any], codec: Any, s
             return stored["message"], "failed"
         if not stored["kind"].startswith(("tool_return", "tool_content")):
             return None
-        result = codec.load(stored).result
+        result = load_outcome(codec, stored).result
         return result.return_value if isinstance(result, ToolReturn) else result, "success"
 
     if running and ctx.tool_call_id:
