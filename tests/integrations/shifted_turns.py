@@ -128,6 +128,23 @@ class ShiftedTurns:
     async def prompts(self, client):
         return [each.text for each in await self.conversation(client, "ann") if each.role == "user"]
 
+    def test_a_turn_that_the_code_runs_again_after_an_error_does_not_pay_with_a_second_key(self):
+        async def body(agent):
+            try:
+                await self.say(agent, "fail")
+            except ConnectionError:
+                await agent.sleep(10)
+            world.is_down = False
+            await self.say(agent, "fail")
+
+        async def scenario(_cluster, client):
+            PROGRAM["body"] = body
+            await has_status(run := await client.agent("ann").start(replayed), "failed")
+            assert "has taken an effect_key in a failed turn" in (await run.info()).error
+            assert len(world.bank) == 1
+
+        with_worker(scenario)
+
     @pytest.mark.long
     def test_a_run_warns_if_an_effect_has_only_got_the_result_of_a_turn_before_its_repeat(self):
         async def body(agent):

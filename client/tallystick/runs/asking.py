@@ -15,7 +15,7 @@ from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import ASKED, WAIT
-from tallystick.runs.questions import Question, Questions, warn_if_like_approval
+from tallystick.runs.questions import Question, Questions, of_program
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller
 from tallystick.runs.tool_questions import unshared_id, with_suffix
@@ -63,14 +63,14 @@ class Asking:
 
     async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
         """Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer."""
-        if not caller.scope.asks_for_framework:
-            warn_if_like_approval(value)
         if own_id is not None:
             self.own_ids.add(own_id)
         own_id = own_id and unshared_id(caller.scope, own_id)
 
         async def make(call: Call) -> JSON:
             question = self._question(call.name, value, schema)
+            if not caller.scope.asks_for_framework:
+                question = of_program(question)
             if call.own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse ids.
                 question = replace(question, id=call.own_id, run=question.run if self._token else "")
                 if self._token and self._replay.notes.get(ASKED, _OWN_IDS_KEY) is None:

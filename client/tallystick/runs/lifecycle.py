@@ -55,7 +55,7 @@ from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.lookalikes import ADD_FIELD, classes_in, has_objects, lookalike_run, other_class, replaced_marks
 from tallystick.runs.notes import OBJECT, Notes
 from tallystick.runs.pause import PauseGrants, PauseLeases
-from tallystick.runs.questions import Question, schema_of
+from tallystick.runs.questions import Question, of_program, schema_of
 from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import to_try_again
 from tallystick.runs.retries.handled_failures import read_later_calls
@@ -425,7 +425,7 @@ class Runs:
         if question_id is None:
             raise Invalid("outside a run of this agent, a question needs an id", metadata={"field": "id"})
         asked = Question(question_id, agent.name, agent.branch, "", value, schema, self._environment.unix_ms())
-        return await self._questions.ask(asked, timeout_s)
+        return await self._questions.ask(of_program(asked), timeout_s)
 
 
 async def check_no_plain_run(

@@ -37,7 +37,6 @@ from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFo
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.runs.identity import ONCE
 from tallystick.runs.json_conversion import sent_shape
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
 from tallystick.v1 import state_pb2
 
@@ -60,13 +59,14 @@ ID_CHARS: Final = 150
 
 _QUESTION: Final = "question"
 _ANSWER: Final = "answer"
+_OF_PROGRAM: Final = "is_of_program"
 _REPEAT_ANSWER: Final = f"{WITH_PINNED_KEY} `NotFound` then means that the question has ended, perhaps by this answer."
 _LAST_UNIX_MS: Final = 253_370_764_800_000  # the year 9999, the last one of `datetime`
 
 logger = logging.getLogger(__name__)
 
 
-def tools_named_in(value: JSON) -> frozenset[str] | None:
+def _tools_named_in(value: JSON) -> frozenset[str] | None:
     """Return the tools in the value of a question if it has the form of a framework's approval, or else None."""
     match value:
         case {"tool": str(name), "arguments": _, **rest} if rest.keys() <= {"metadata"}:
@@ -76,15 +76,6 @@ def tools_named_in(value: JSON) -> frozenset[str] | None:
         case {"action_requests": list(calls)}:
             return frozenset(str(each.get("name")) for each in calls if isinstance(each, dict)) or None
     return None  # An empty set would pass a test for a subset of the allowed tools.
-
-
-def warn_if_like_approval(value: JSON) -> None:
-    """Take the value of a question that the program asks itself."""
-    if tools_named_in(value):
-        warn_once(
-            "a question of your own has the form of a tool's approval, so a policy that lets users approve that tool "
-            "by `question.tools` lets them answer it too. If it is meant for someone else, put it under another key"
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,14 +129,13 @@ class Question:
         start of the request under "shortened". Outside `run_graph`, `tools` is None for such approvals, as it is for
         encrypted ones. So name the tools that someone may approve, rather than those that she may not.
 
-        The names are read from the question's value. So a question of your own counts too if it has the exact form of
-        an approval, such as `{"tool": ..., "arguments": ...}`. Give it a further key, and put any dict that a user has
-        supplied under a key of your own.
+        A question that your own code asks with `ask` has no tools, whatever its value is. An `interrupt` of your own
+        has them only if it copies the whole form of LangChain's approvals.
 
         Example:
             Policy(..., answer=lambda request, question: question.tools == {"change_address"})
         """
-        return tools_named_in(self.value)
+        return _tools_named_in(self.value)
 
     def is_same(self, other: Question) -> bool:
         """Return whether both ask the same, so that an answer to one counts for the other."""
@@ -158,7 +148,28 @@ class Question:
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Question:
         """Return the question for its stored form. Fields of later versions are left out."""
-        return cls(**{name: stored[name] for name in cls.__dataclass_fields__ if name in stored})
+        kind = _OwnQuestion if stored.get(_OF_PROGRAM) else cls
+        return kind(**{name: stored[name] for name in cls.__dataclass_fields__ if name in stored})
+
+
+class _OwnQuestion(Question):
+    """A question of the program whose value looks like a framework's approval."""
+
+    __slots__ = ()
+
+    @property
+    def tools(self) -> None:
+        return None
+
+
+def of_program(question: Question) -> Question:
+    """Mark a question that the program asks itself, if it could be taken for a framework's approval."""
+    return Question.from_json(question.to_json() | {_OF_PROGRAM: True}) if question.tools else question
+
+
+def _stored_form(question: Question) -> dict[str, JSON]:
+    """The mark isn't part of `to_json`, so it changes neither the tag nor whether two questions are the same."""
+    return question.to_json() | ({_OF_PROGRAM: True} if isinstance(question, _OwnQuestion) else {})
 
 
 def is_asked_by_tallystick(question: Question) -> bool:
@@ -481,7 +492,7 @@ class Questions:
     def _as_stored(self, question: Question) -> Question:
         if self._calls.guard is None:
             return question
-        return Question.from_json(self._calls.guard.redaction.value(question.to_json(), keep_types=True))
+        return Question.from_json(self._calls.guard.redaction.value(_stored_form(question), keep_types=True))
 
     async def wait(self, agent: str, question_id: str, timeout_s: float | None) -> JSON:
         """Wait for the answer and return it. With `timeout_s=0`, only look.
@@ -618,7 +629,7 @@ def question_log(agent: str, question_id: str) -> str:
 
 def asking(question: Question) -> Operation:
     """Return the first operation of a question's log."""
-    return ops.set(f"/{_QUESTION}", question.to_json())
+    return ops.set(f"/{_QUESTION}", _stored_form(question))
 
 
 def stored_question(state: Mapping[str, JSON]) -> Question | None:

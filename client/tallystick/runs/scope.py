@@ -100,7 +100,7 @@ class Scope:
         had_key: returns whether an earlier attempt is known to have read such a key.
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
         is_graph_part: it is that of a node or a tool under `run_graph`.
-        asks_for_framework: it is that of a step in which an adapter asks a framework's question.
+        asks_for_framework: it is that of a step in which an adapter asks for the approval of a tool call.
         effects: in a step of the program or a tool, it compares the effects of this attempt with earlier ones.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.

@@ -10,6 +10,7 @@ import tallystick
 from tallystick import ops
 from tallystick.http import Policy, create_app, models, policy_auth
 from tallystick.http.store import Store
+from tallystick.runs.questions import asking, question_log
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.store import WorkflowStore
 from tests.cluster.http.routes import NEEDS
@@ -419,8 +420,10 @@ async def test_she_approves_the_allowed_tools_and_changes_no_call(http, client):
         "manager": {"tool": "move", "arguments": {}, "needs": "manager"},
     }
     for question_id, value in values.items():
-        with pytest.raises(TimeoutError):
-            await client.agent(NAME).ask(value, id=question_id, response_schema={}, timeout_s=0)
+        approval = tallystick.Question(question_id, NAME, "main", "", value, {})
+        await client.agent(question_log(NAME, question_id)).append(asking(approval))
+    with pytest.raises(TimeoutError):
+        await client.agent(NAME).ask(values["loop"], id="own", timeout_s=0)
 
     async def answer(question_id, value):
         body = {"value": value, "tag": next(each["tag"] for each in listed if each["id"] == question_id)}

@@ -4,11 +4,13 @@ import inspect
 from types import SimpleNamespace
 
 import pytest
+from langgraph.types import interrupt
 
 import tallystick
+from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import pay, refund, simulate
 from tests.integrations.langgraph.test_added_guards import agents, middleware
-from tests.integrations.langgraph.test_run_graph import Model, chat, deploy
+from tests.integrations.langgraph.test_run_graph import Model, chat, deploy, deployed, sequence
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -60,4 +62,21 @@ def test_a_run_warns_if_its_cancel_keeps_the_no_to_one_call_from_the_model():
 
     asking = middleware.HumanInTheLoopMiddleware({"pay": True, "refund": True}, interrupt_mode="per_call")
     deploy(agents.create_agent(CallingBoth(remark=""), [pay, refund], middleware=[asking]))
+    simulate(scenario)
+
+
+def test_an_interrupt_of_the_program_names_no_tools():
+    async def ask_manager():
+        interrupt({"tool": "refund", "arguments": {}})
+
+    @tallystick.workflow
+    async def asking(agent):
+        await run_graph(agent, deployed.graph, {"log": []})
+
+    async def scenario(_cluster, client):
+        async with client.worker(asking):
+            await has_status(await client.agent("ann").start(asking), "waiting")
+        assert [each.tools async for each in client.questions()] == [None]
+
+    deploy(sequence(ask_manager))
     simulate(scenario)

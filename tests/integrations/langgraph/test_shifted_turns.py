@@ -69,7 +69,7 @@ class TestGraph(ShiftedTurns):
         async def scenario(_cluster, client):
             run = await deploy_during(client, body)
             await client.agent("ann").send("go on")
-            assert "in front of the last wait" in (await is_held(run)).detail
+            assert "ran before the last wait" in (await is_held(run)).detail
 
         with_worker(scenario)
 

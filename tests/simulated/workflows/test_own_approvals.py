@@ -16,11 +16,13 @@ async def asking_manager(agent, value):
 
 
 @pytest.mark.parametrize(
-    ("value", "tools"), [(REFUND, {"refund"}), ({**REFUND, "needs": "manager"}, None), ({"request": REFUND}, None)]
+    "value", [REFUND, {"type": "tool_approval", "name": "refund"}, {"action_requests": [{"name": "refund"}]}]
 )
 @simulated()
-async def test_only_the_exact_form_counts_and_is_logged(cluster, client, caplog, value, tools):
+async def test_it_names_no_tools_and_takes_its_answer(cluster, client, value):
     async with client.worker(asking_manager):
-        await has_status(await client.agent("ann").start(asking_manager, value), "waiting")
-    assert [each.tools async for each in client.questions()] == [tools]
-    assert ("has the form of a tool's approval" in caplog.text) == bool(tools)
+        await has_status(run := await client.agent("ann").start(asking_manager, value), "waiting")
+        [question] = [each async for each in client.questions()]
+        assert (question.value, question.tools) == (value, None)
+        await client.answer(question, value=True)
+        assert await run.result() is True

@@ -115,7 +115,9 @@ class ToolCalls:
         return call_name(self._scope.run.name, label, digest, 1)
 
 
-async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[object]]) -> object:
+async def call_checked(
+    scope: Scope, tool: str, body: Callable[[], Awaitable[object]], check_rerun: Callable[[Action], Invalid | None]
+) -> object:
     """Make one attempt at a tool. Stop it before it acts without an answer, or repeats an effect with another key."""
     answers, has_used_key = MissedAnswers(scope), False
     effects = scope.effects = Effects(scope, tool, had_own_key=began_with_own_key(scope, scope.identity))
@@ -124,7 +126,10 @@ async def call_checked(scope: Scope, tool: str, body: Callable[[], Awaitable[obj
     def check(action: Action) -> None:
         nonlocal refusal, has_used_key
         refusal = refusal or answers.check_call(scope, tool, action)
-        if action.uses_key and action.scope is scope and not (has_used_key or refusal):
+        uses_key = action.uses_key and action.scope is scope
+        if uses_key:
+            refusal = refusal or check_rerun(action)
+        if uses_key and not (has_used_key or refusal):
             has_used_key, refusal = True, check_first_key(scope, tool, is_own=action.name == scope.inside)
         if refusal:
             raise refusal

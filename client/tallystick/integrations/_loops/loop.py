@@ -49,6 +49,7 @@ from tallystick.integrations._loops.parallel_tools import ParallelTools
 from tallystick.integrations._loops.ports import PortCheck
 from tallystick.integrations._loops.races import check_race, take_count
 from tallystick.integrations._loops.remembered_end import RememberedEnd
+from tallystick.integrations._loops.reruns import Reruns
 from tallystick.integrations._loops.series import Series
 from tallystick.integrations._loops.tool_portal import ToolPortal
 from tallystick.integrations._loops.uncounted_calls import note_durable_loop, watching_calls
@@ -136,6 +137,11 @@ class Loop:
     @cached_property
     def earlier_end(self) -> RememberedEnd:
         return RememberedEnd(self.scope or _scope(), self.name, self.id, self.tool_calls, self.unsaved)
+
+    @cached_property
+    def reruns(self) -> Reruns:
+        scope, key = self.scope or _scope(), cast("list[JSON]", self.id)[1]
+        return Reruns(scope, digest_of([scope.identity, self.id]), digest_of([key, self.input_digest]))
 
     @property
     def description(self) -> str:
@@ -229,7 +235,10 @@ class Loop:
                 _scope().on_call, _scope().asks_for_framework = lambda _action: None, True
             elif may_suspend or is_tool:
                 _scope().blocking_agent = partial(_blocking_agent, ToolPortal(), outer.run.cancels.new_task())
-            work = partial(call_checked, _scope(), label, body) if is_tool and outer.run.workflow else body
+            work = body
+            if is_tool and outer.run.workflow:
+                check_rerun = partial(self.reruns.check_key, label, arguments=model_output_digest(arguments))
+                work = partial(call_checked, _scope(), label, body, check_rerun)
             execution = execution_of(outer)
             has_limit = bool(self.options and self.options.model.limit)
             watching = watching_calls(outer, label, has_limit=has_limit) if is_tool else nullcontext()
@@ -709,6 +718,7 @@ def open_loop(
             loop.earlier_end.note_result()
     except (Exception, asyncio.CancelledError) as error:
         own_end.close(error)
+        loop.reruns.note_failure()
         if isinstance(error, Exception):
             given.note_failure()
             loop.note_error(scope, error)

@@ -128,7 +128,7 @@ class GraphTasks(BaseCallbackHandler):
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
         shapes: InvokedShapes,
         *,
-        on_key: Callable[[str, str], Invalid | None],
+        on_key: Callable[[str, Action], Invalid | None],
         on_tool: Callable[[str], None] | None,
         recursion: RecursionLimit | None,
         is_subagent: bool,
@@ -259,8 +259,8 @@ class GraphTasks(BaseCallbackHandler):
         task.refusal = task.refusal or self.answers.check_call(part.scope, part.label, action, part.task)
         task.refusal = task.refusal or self.storage.check_action(part, action)
         uses_key = action.uses_key and action.scope is part.scope
-        if uses_key and action.name.startswith(self._run.name):  # With `once_per`, the key is the same in each turn.
-            task.refusal = task.refusal or self._on_key(part.label, action.label)
+        if uses_key:
+            task.refusal = task.refusal or self._on_key(part.label, action)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key, is_own = True, action.name == part.scope.inside
             if not part.is_call:

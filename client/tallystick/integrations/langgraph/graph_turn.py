@@ -13,7 +13,6 @@ import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypedDict, cast
 
@@ -35,7 +34,6 @@ from tallystick.integrations._loops.agent_context import check_skipped, find_cha
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import is_outage
-from tallystick.integrations._loops.inputs import NEW_TURN, LoopInput
 from tallystick.integrations._loops.loop import (
     Loop,
     open_loop,
@@ -53,9 +51,9 @@ from tallystick.integrations.langgraph.graph_checks import (
 )
 from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
-from tallystick.integrations.langgraph.graph_reruns import Reruns
+from tallystick.integrations.langgraph.graph_identity import ENDS_STORED_TURN, GraphIdentity
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
-from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, has_nothing_in_common, shape_of, tools_of
+from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, shape_of, tools_of
 from tallystick.integrations.langgraph.graph_state import (
     check_stored_values,
     unknown_fields,
@@ -85,24 +83,17 @@ from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
-from tallystick.runs.questions import warn_if_like_approval
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.delays import STORED_PAUSE_S
 from tallystick.workflows.execution import Execution, execution_of
 
-_ENDS_STORED_TURN: Final = (
-    ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
-    "graph a key instead"
-)
 _NO_AS_TEXT: Final = (
     "an interrupt has got a no as a text, which `if interrupt(...)` takes for a yes. That is fine if its node compares "
     "the text. Otherwise, check what the node has done. With a response_schema, an interrupt refuses such answers"
 )
 _TIMES_ASKED: Final = 3
-_DEFAULT_NAME: Final = "LangGraph"
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
 """The counts for `run_limit` in LangChain's middleware. LangGraph would forget them at each retry or question."""
 
@@ -293,8 +284,6 @@ _Answer: TypeAlias = tuple[_Asked, object]
 
 
 class _Turn:
-    _reruns: Reruns
-
     def __init__(
         self,
         scope: Scope,
@@ -361,13 +350,14 @@ class _Turn:
 
     async def run(self, given: object, background: Mapping[str, object]) -> Any:
         await self._loop.find_turn("graph.begin", 0)
-        if stored := await self._stored_begin():  # Once this graph has asked for that step, no later one could.
-            await self._continues(stored)
+        identity = GraphIdentity(self._scope, self._loop, self._graph.get_name(), self._shape)
+        if stored := await identity.stored_begin():  # Once this graph has asked for that step, no later one could.
+            await identity.continues(stored)
             if self._loop.given and stored[0] == self._thread.id:
-                self._loop.given.caveat = _ENDS_STORED_TURN
+                self._loop.given.caveat = ENDS_STORED_TURN
         begin, call = partial(self._begin, given), partial(self._loop.call, background=background)
         begun = await call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
-        if not await self._continues(begun):  # `keep` has just given it the turn of another key.
+        if not await identity.continues(begun):  # `keep` has just given it the turn of another key.
             return await self.run(given, background)
         self._thread_id, self._start, self._owner, _, shape, self._home = begun
         self._name = digest_of([self._scope.run.name, *self._home])
@@ -381,15 +371,10 @@ class _Turn:
                 if await self._continued(self._scope):
                     config = merge_configs(self._graph.config, self._config, self._at())
                     await check_approvals(self._graph, self._stored_shape, config, self._context)
-        request = digest_of([cast("list[JSON]", self._loop.id)[1], self._loop.input_digest])
-        self._reruns = Reruns(self._scope, self._name, request)
+        self._loop.reruns.turn = self._name
         try:
             return await self._run_to_end(given)
-        except Exception:
-            self._reruns.note_failure()
-            raise
         except asyncio.CancelledError:
-            self._reruns.note_failure()
             suspension = self._execution.suspension
             if not (suspension.over.done() or REFUSE_WRITE.get()):
                 self._warn_of_skipped_cleanup()
@@ -432,69 +417,6 @@ class _Turn:
             self._open_interrupts = []
         self._unsaved.withdraw()
         return await self._output(end["checkpoint"])
-
-    async def _stored_begin(self) -> Any:
-        """Return the result of the turn's first step, or None if that isn't stored."""
-        scope = self._scope
-        if not scope.run.replay.has_result(name := first_call_name("graph.begin", 0, scope.identity, self._loop.id)):
-            return None
-        with self._execution.suspension.calling(scope), scope.order.looking(), outside_runs():
-            found = await scope.run.replay.log.find(name)
-        return found and found.result
-
-    async def _continues(self, begun: list[Any]) -> bool:
-        """Return whether the graph continues the turn with this first step. Otherwise, the loop is now a new turn.
-
-        If another graph has begun it, a strict run is held until someone chooses, and any other run fails. A graph
-        without a name can't be recognized for certain, so it gives any other run just a warning.
-        """
-        scope, replay, (*_, old_name, old_shape, home) = self._scope, self._scope.run.replay, begun
-        key, has_name = digest_of(["renamed", home, self._graph.get_name()]), old_name == self._graph.get_name()
-        stored = replay.stored.get(first_call_name("graph.begin", 0, *home))
-        other = self._other_unnamed(old_shape, stored) if has_name else f"the graph {old_name!r}"
-        if not other or replay.notes.get(BEGUN, key):
-            return True
-        if stored and replay.divergence.is_strict and (decide := replay.divergence.decide):
-            label, cancellation = f"the graph {self._graph.get_name()!r}", self._execution.cancellation
-            problem = (
-                f"it runs {label} in a turn that {other} has begun. Unless this is still that graph, "
-                f"{NEW_TURN}{_ENDS_STORED_TURN}"
-            )
-            # With another input too, it may be an inserted graph, so `keep` isn't offered.
-            call = Call(scope.caller(), label, "", name=key, key=key, identity=f"{key}/{self._loop.input_digest}")
-            with self._execution.suspension.calling(scope), outside_runs():
-                with scope.order.looking():
-                    stored = replace(stored, origin=await replay.origins.at(stored.seq))
-                if cancellation.early and not cancellation.early.may_hold:  # After `repeat`, the cancel comes here.
-                    cancellation.call_begins(call)
-                    try:
-                        await cancellation.hold(call)
-                    finally:
-                        cancellation.call_ends(call, None)
-                elif decision := await decide(call, [stored], problem):
-                    if decision.keeps:
-                        replay.notes.replace(BEGUN, key, {}, [decision.hold])
-                        await replay.notes.write()
-                    else:
-                        await cast("LoopInput", self._loop.given).repeat(stored, 0, decision)
-                    return decision.keeps
-        if has_name:
-            replay.notes.warn(
-                f"a graph has got the turn that {other} has begun. If it is another graph, its result is wrong and "
-                "its work isn't done. Compile each graph with a name of its own"
-            )
-            return True
-        raise Invalid(f"this turn began with a graph named {old_name!r}. Bring that name back and retry the run")
-
-    def _other_unnamed(self, old_shape: Shape, begin: StoredCall | None) -> str:
-        """Describe the unnamed graph that has begun the turn if it seems to be another one, or else return ""."""
-        if self._graph.get_name() != _DEFAULT_NAME:
-            return ""
-        if has_nothing_in_common(old_shape, self._shape):
-            return "an unnamed graph with other nodes or tools"
-        waited_seq = self._scope.run.replay.newest_outcomes.of_own_waits(self._scope)
-        is_late = begin and begin.seq and waited_seq > begin.seq and not self._scope.inside
-        return "an unnamed graph in front of the last wait" if is_late else ""
 
     async def _call(
         self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], asked: _Asked | None = None
@@ -539,8 +461,7 @@ class _Turn:
                 self._loop.warn_of_loss("it could act on an answer that wasn't yes")
 
     async def _ask(self, asked: _Asked) -> object:
-        if not _is_approval(asked):
-            warn_if_like_approval(asked["value"])
+        cast("Scope", CURRENT.get()).asks_for_framework = _is_approval(asked)
         return await cast("Agent", self._scope.run.given_agent).ask(asked["value"], response_schema=asked["schema"])
 
     async def _advance(self, given: object, answers: Mapping[str, list[_Answer]]) -> dict[str, Any]:
@@ -584,7 +505,7 @@ class _Turn:
                 timed_out,
                 self._note_finished,
                 InvokedShapes(scope.run, self._name, self._shape),
-                on_key=self._reruns.check_key,
+                on_key=self._loop.reruns.check_key,
                 on_tool=on_tool,
                 recursion=recursion,
                 is_subagent=self._loop.is_subagent,

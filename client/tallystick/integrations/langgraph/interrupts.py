@@ -38,6 +38,7 @@ from tallystick.runs.questions import (
     Question,
     asking,
     check_answer,
+    of_program,
     question_log,
     schema_of,
     stored_question,
@@ -87,7 +88,7 @@ def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt, *
         schema = schema_of(own or approval_schema(interrupt.value, pins_tools=pins_tools) or {})
     if len(encode(schema)) > _PART_BYTES:
         schema = _NO_EDITS if pins_tools and tools_in(interrupt.value) else {}
-    return Question(
+    question = Question(
         id=quote(interrupt.id, max_chars=ID_CHARS),
         agent=place.graph_agent,
         branch=MAIN,
@@ -96,6 +97,7 @@ def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt, *
         response_schema=schema,
         asked_unix_ms=time.time_ns() // 1_000_000,
     )
+    return question if calls_in(interrupt.value) else of_program(question)
 
 
 def schema_with_yes_and_no(question: Question) -> JSON:

@@ -1,4 +1,4 @@
-"""Keep a graph that the code runs again after an error from repeating an effect with another key."""
+"""Keep an agent or a graph that the code runs again after an error from repeating an effect with another key."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.scope import Scope
+from tallystick.runs.scope import Action, Scope
 from tallystick.workflows.execution import Execution
 
 _FAILED: Final[WeakKeyDictionary[Scope, dict[str, list[str]]]] = WeakKeyDictionary()
@@ -16,20 +16,30 @@ _FAILED: Final[WeakKeyDictionary[Scope, dict[str, list[str]]]] = WeakKeyDictiona
 
 
 class Reruns:
-    """The effects of one turn, and of the failed ones before it that had the same key and input."""
+    """The effects of one turn, and of the failed ones before it that had the same key and input.
+
+    Attributes:
+        turn: names the turn within its run.
+    """
 
     def __init__(self, scope: Scope, turn: str, request: str) -> None:
-        self._scope, self._turn, self._request = scope, turn, request
+        self._scope, self.turn, self._request = scope, turn, request
         self._earlier = [*_FAILED.get(scope, {}).get(request, ())]
 
     def note_failure(self) -> None:
         """Record that this turn has ended with an error, or was cut off."""
-        _FAILED.setdefault(self._scope, {}).setdefault(self._request, []).append(self._turn)
+        _FAILED.setdefault(self._scope, {}).setdefault(self._request, []).append(self.turn)
 
-    def check_key(self, part: str, call: str) -> Invalid | None:
-        """Note that a task or tool uses an effect key in a call, or return a strict run's error. Any thread may ask."""
+    def check_key(self, part: str, action: Action, arguments: str = "") -> Invalid | None:
+        """Note that a task or tool uses an effect key, or return a strict run's error. Any thread may ask.
+
+        Args:
+            arguments: a digest of the tool's arguments, if a call with other ones is another effect.
+        """
         run, execution = self._scope.run, cast("Execution", self._scope.run.execution)
-        notes = run.replay.notes
+        if not action.name.startswith(run.name):  # With `once_per`, the key is the same in each turn.
+            return None
+        notes, call = run.replay.notes, action.label + arguments
 
         def note(key: str, **value: object) -> None:
             run.loop.call_soon_threadsafe(lambda: notes.get(BEGUN, key) or notes.add(BEGUN, key, value))
@@ -37,7 +47,7 @@ class Reruns:
         if first := next((each for each in self._earlier if notes.get(BEGUN, _used(each, part, call))), None):
             problem = (
                 f"{part} has taken an effect_key in a failed turn with the same input, and would get another one now, "
-                "so its effect could happen twice. Let the graph retry by itself, with attempts in model_calls or "
+                "so its effect could happen twice. Let the turn retry by itself, with attempts in model_calls or "
                 "tool_calls, or give the effect a step with once_per"
             )
             refused = notes.get(BEGUN, refusal := digest_of(["refused rerun", first, part, call]))
@@ -45,7 +55,7 @@ class Reruns:
                 note(refusal, retries=execution.retries)
                 return Invalid(f"{problem}. A retry of this run may repeat the effect", metadata={"loop": ""})
             run.warn(problem)
-        note(_used(self._turn, part, call))
+        note(_used(self.turn, part, call))
         return None
 
 
