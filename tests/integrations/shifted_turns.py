@@ -6,7 +6,7 @@ import pytest
 
 import tallystick
 from tallystick.integrations._loops.inputs import LoopInput
-from tests.integrations.durable_scenario import SCRIPTS, simulate, world
+from tests.integrations.durable_scenario import INPUT_TOKENS, OUTPUT_TOKENS, SCRIPTS, simulate, world
 from tests.integrations.inserted_turns import approve_all
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status
@@ -127,6 +127,16 @@ class ShiftedTurns:
 
     async def prompts(self, client):
         return [each.text for each in await self.conversation(client, "ann") if each.role == "user"]
+
+    @pytest.mark.long
+    def test_a_budget_for_total_tokens_stops_a_turn(self):
+        async def scenario(_cluster, client):
+            PROGRAM["body"] = lambda agent: self.say(agent, "twice")
+            run = await client.agent("ann").start(replayed.with_options(budget={"total_tokens": 20}))
+            await has_status(run, "cancelled")
+            assert (await run.info()).usage["total_tokens"] == 2 * (INPUT_TOKENS + OUTPUT_TOKENS)
+
+        with_worker(scenario)
 
     def test_a_turn_that_the_code_runs_again_after_an_error_does_not_pay_with_a_second_key(self):
         async def body(agent):

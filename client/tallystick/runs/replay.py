@@ -375,6 +375,8 @@ class Replay:
                 if call.name.startswith(self.run_name):
                     self.stored.add_inner(call.name, Origin.of(call.cause))
             if not call.has_outcome:
+                if self.is_replay and (call.label in EVENT_WAITS or self.is_effect(call)):
+                    await self.replaced_steps.note_results_in_use(scope)
                 if self.permits:
                     await self.permits.take_for_blocks(call)
                 call.began = scope.order.now()

@@ -236,6 +236,7 @@ class _DryExecution(Execution):
         at_risk = dict.fromkeys([*filter(self._may_repeat, effects), *await self._replaced_effects()])
         others = [each for each in effects if each not in at_risk and not self._is_left_by_retry(each)]
         others += [*await self._unreached_effects(), *self._unreached_questions(), *self._interrupted_tasks()]
+        others = others or self._waiting_tools()
         repeated = tuple(each.short_name for each in at_risk)
         unchecked = tuple(dict.fromkeys(each.short_name for each in others))
         has_turn_ahead = await self._has_turn_ahead()
@@ -246,6 +247,8 @@ class _DryExecution(Execution):
             problem = "a changed step comes before its question, whose answer may be about the earlier result"
         if not (problem or repeated) and await self._skips_declined_question():
             problem = f"it continues {SKIPS_ANSWER}"
+        if not problem and (made := await self._replay.outdated.made_with_newer_results(self._scope)):
+            problem = f"a step gets its earlier result back, although {made[0].label} was called with the newer one"
         if not problem and self._replay.outdated.has_changed_turn:
             problem = "a limit, a guardrail or a validator no longer ends one of its turns as it did before"
         if problem and is_adapters_marker(new_call):
@@ -384,6 +387,14 @@ class _DryExecution(Execution):
             and await divergence.candidates.may_have_happened(each)
         ]
         return effects + [each for each in begun if each.label.startswith(CHILD)]
+
+    def _waiting_tools(self) -> list[StoredCall]:
+        """Return the unfinished tools in which the program has called a step, as it may before a subagent."""
+        stored = self._replay.stored
+        steps = (each for each in stored.by_name.values() if is_of_program(self._scope, each.label))
+        outer = {id_ for each in steps for id_ in each.origin.outer_ids}
+        tools = (stored.get(call.name) for call in self._dry.stopped if call.label.startswith("tool/"))
+        return [each for each in tools if each and each.id in outer]
 
     def _interrupted_tasks(self) -> list[StoredCall]:
         """Return the tasks of graphs in which the program's own code has raised an interrupt, and so runs again."""

@@ -238,14 +238,15 @@ async def test_a_retry_can_use_the_id_of_a_question_for_its_new_draft(cluster, c
 
 
 @simulated()
-async def test_a_run_warns_if_two_effects_get_different_results_of_one_step(cluster, client):
+async def test_two_effects_do_not_get_different_results_of_one_step(cluster, client):
     async with client.worker(sends_later):
         run = await waiting(client, sends_later, "quote")
         happened.append("new prompt")
         await client.agent("a").send("now")
+        assert "may disagree" in (await is_held(run)).detail
+        await run.resolve("keep", call="test_replaced_steps.write")
         await run.result(timeout_s=600)
-    assert sent() == ["old", "voucher new"]
-    assert ["Check that they agree" in each for each in (await run.info()).warnings] == [True]
+    assert (sent(), (await run.info()).warnings) == (["old", "voucher old"], ())
 
 
 @tallystick.workflow(strict=True)

@@ -91,10 +91,14 @@ class LoopOptions:
         """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
         unknown: dict[str, str] = {}
         scope = (current.run.payer or current) if (current := CURRENT.get()) else None
+        execution = execution_of(scope) if scope else None
+        tokens = {"input_tokens": input_tokens, "output_tokens": output_tokens}
+        if execution and "total_tokens" in execution.budgeted:
+            tokens["total_tokens"] = input_tokens + output_tokens
         if has_tokens := input_tokens or output_tokens:
-            usage(input_tokens=input_tokens, output_tokens=output_tokens)
+            usage(**tokens)
         else:
-            unknown = dict.fromkeys(("input_tokens", "output_tokens"), _NO_TOKENS)
+            unknown = dict.fromkeys(tokens, _NO_TOKENS)
         if (price := self.price) is None:
             unknown["dollars"] = "has no price. Pass price= to its adapter, with zeros if the model is free"
         elif (dollars := _dollars(price, model, input_tokens, output_tokens)) or has_tokens:
@@ -103,7 +107,6 @@ class LoopOptions:
             unknown["dollars"] = _NO_TOKENS
             if not is_cut:
                 (scope.run.warn if scope else warn_once)(f"the model {model!r} {_NO_TOKENS}")
-        execution = execution_of(scope) if scope else None
         for name, why in unknown.items():
             if execution and name in execution.budgeted:
                 text = f"the budget for {name} can't count a call, since the model {model!r} {why}"

@@ -17,7 +17,7 @@ from tallystick.runs.scope import Scope
 from tallystick.workflows.direct_model_calls import PYDANTIC_AI, REMEDIES, reporting_models
 from tallystick.workflows.execution import execution_of
 
-_FIGURES: Final = frozenset(("dollars", "input_tokens", "output_tokens"))
+_FIGURES: Final = frozenset(("dollars", "input_tokens", "output_tokens", "total_tokens"))
 _WATCH: Final[ContextVar[_Watch | None]] = ContextVar("tallystick_uncounted_calls", default=None)
 
 

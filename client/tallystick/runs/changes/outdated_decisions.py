@@ -52,6 +52,10 @@ class OutdatedDecisions:
         self._moved = MovedEffects(replay)
         self._effects: list[StoredCall] = []
         """The stored effects that the code has asked for since a step may have been replaced."""
+        self._reused: dict[StoredCall, Call] = {}
+        """Those of them that only some of their arguments identify, with the calls that have got their results."""
+        self._kept: list[StoredCall] = []
+        """Those of them that a person has let a changed call keep."""
         self._seqs_after_output: list[int] = []
         """Where calls began that have followed output since then. Their executions have emitted at that place too."""
         self._has_output = False
@@ -78,12 +82,18 @@ class OutdatedDecisions:
 
     def call_returns(self, call: Call) -> None:
         """Record that the code gets the result of a call."""
-        if self._steps.count_suspects(call.caller.scope.chain[0]):
+        has_suspects = self._steps.count_suspects(call.caller.scope.chain[0]) > 0
+        effect = self._stored.get(call.name) if self._replay.is_effect(call) else None
+        if effect and (has_suspects or self._steps.may_be_rolled_back):
+            self._effects.append(effect)
+            if call.is_kept:
+                self._kept.append(effect)
+            elif _has_free_arguments(call):
+                self._reused[effect] = call
+        if has_suspects:
             self._has_message |= call.label in (RECEIVE, WAIT_FOR)
             self._has_awaited_others |= call.label in _AWAITS_OTHERS
-            if self._replay.is_effect(call) and (stored := self._stored.get(call.name)):
-                self._effects.append(stored)
-            elif self._has_suspect_output:
+            if self._has_suspect_output and not effect:
                 note = self._notes.get(WAIT, call.key) or self._notes.get(BEGUN, _sleep_key(call.name))
                 if begun := note or self._stored.get(call.name):
                     self._seqs_after_output.append(begun.seq)
@@ -137,6 +147,8 @@ class OutdatedDecisions:
             call.remedy = remedy
         if call.caller.handling is not None and not call.is_kept:
             await self._check_cleanup(call)
+        elif not call.is_kept:
+            await self._warn_of_kept(root)
         if self._unapproved:
             self._notes.warn(
                 f"a retry has got a result from {self._unapproved}, and has then used the answer to a question that is "
@@ -233,7 +245,10 @@ class OutdatedDecisions:
         elif steps := await self._after_other_tasks(partial(self._overturned, call)):
             await self._stop_after_change(call, root, steps[-1], _OVERTURNS)
         elif effects := await self._after_other_tasks(partial(self._used_effects, root)):
-            self._warn_of_used(effects[0])
+            if divergence.is_strict and (reused := await self._reused_in(await self._unreported(root))):
+                await self._stop_after_change(call, root, reused[0], _beside(reused[0]))
+            else:
+                self._warn_of_used(effects[0])
         elif await self._after_other_tasks(partial(self._before_replies, root)):
             self._warn(
                 "before a message or answer that may be about the earlier one", "Check whether that was an approval"
@@ -241,7 +256,22 @@ class OutdatedDecisions:
         elif await self._after_other_tasks(partial(self._after_earlier_output, root)):
             self._warn("since this run has emitted output", "Check whether its readers rely on the earlier one")
         self._checked[_kind_of(call)] = state
-        await self._steps.note_replacements(root)
+
+    async def _reused_in(self, replacements: list[Replacement]) -> list[StoredCall]:
+        """Return the effects that may have got a replaced result as an argument. `once_per` stores no arguments."""
+        effects = _between([each for each in replacements if not _is_for_item(each.old)], self._reused)
+        differs, calls = self._replay.divergence.mix_ups.has_other_arguments, self._reused
+        return [each for each in effects if each.lasting or await differs(calls[each], each)]
+
+    async def _warn_of_kept(self, root: Scope) -> None:
+        """`keep` alone gives an effect its stored result, but the changed step before it has a new one."""
+        kept, self._kept = self._kept, []
+        steps = [each for each in await self._steps.find(root) if not each.is_turn] if kept else []
+        if effects := _between(steps + self._steps.rolled_back(root), kept) if kept else []:
+            self._notes.warn(
+                f"`keep` has given {effects[0].label} its stored result, but a changed step before it has returned "
+                "another result, which the run's later effects and its own result may use. Check that they agree"
+            )
 
     async def _check_inner_effect(self, call: Call, scope: Scope) -> None:
         if call.is_kept or self._replay.divergence.has_noted(call):
@@ -267,7 +297,11 @@ class OutdatedDecisions:
 
     async def check_inner_outcome(self, call: Call) -> None:
         """Check a result or an error that the code of a step, a tool or a node is about to get."""
-        if not ((scope := call.caller.scope).inside and self._has_changes(scope)):
+        if (scope := call.caller.scope).inside and call.has_outcome and self._is_reused_after_rollback(call):
+            async with cast("Control", self._replay.control).calling(scope):
+                with scope.order.looking():
+                    await self._warn_if_rolled_back(scope)
+        if not (scope.inside and self._has_changes(scope)):
             return
         if self._steps.is_suspect(call):
             await self._check_own_key(call)
@@ -275,6 +309,9 @@ class OutdatedDecisions:
             async with cast("Control", self._replay.control).calling(scope):
                 if effects := await self._after_other_tasks(partial(self._if_of_replaced, call)):
                     self._warn_of_used(effects[0])
+
+    def _is_reused_after_rollback(self, call: Call) -> bool:
+        return self._stored.get(call.name) in self._reused and bool(self._steps.rolled_back(call.caller.scope))
 
     async def _if_of_replaced(self, effect: Call) -> list[StoredCall]:
         with effect.caller.scope.order.looking():
@@ -340,13 +377,29 @@ class OutdatedDecisions:
             ids = [name for each in passed for name in (each.id, f"{each.id}/{call.label}")]
             await self._stop(call, passed[0], f"it calls {call.label} {SKIPS_ANSWER}", ids)
         elif passed := await self._after_other_tasks(left_effects):
-            problem = (
-                f"a rollback has given a step its earlier result, and it now calls {call.label} {_passing(passed[0])}"
-            )
-            await self._stop(call, passed[0], problem, [each.id for each in passed])
+            await self._stop_after_rollback(call, passed, _passing(passed[0]))
+        elif passed := await self._after_other_tasks(partial(self.made_with_newer_results, root)):
+            await self._stop_after_rollback(call, passed, _beside(passed[0]))
         else:
             self._skips_nothing.add(state)
         self._warn_of_replaced_answer()
+
+    async def _stop_after_rollback(self, call: Call, effects: list[StoredCall], how: str) -> None:
+        problem = f"a rollback has given a step its earlier result, and it now calls {call.label} {how}"
+        remedy, call.remedy = call.remedy, "Let only workers with the newer code execute the run"
+        await self._stop(call, effects[0], problem, [each.id for each in effects])
+        call.remedy = remedy
+
+    async def made_with_newer_results(self, scope: Scope) -> list[StoredCall]:
+        """Return the stored effects that may rest on a result which a rollback has taken from the code in a scope."""
+        return self._not_accepted(await self._reused_in(self._steps.rolled_back(scope)))
+
+    async def _warn_if_rolled_back(self, scope: Scope) -> None:
+        if effects := await self.made_with_newer_results(scope):
+            self._notes.warn(
+                f"a rollback has given a step its earlier result, but the run has made its call of {effects[0].label} "
+                "with the newer one. Check that this call agrees with the run's later effects and with its result"
+            )
 
     def _warn_of_replaced_answer(self) -> None:
         if self._skipped.has_replaced:
@@ -373,6 +426,9 @@ class OutdatedDecisions:
         self._warn_of_replaced_answer()
         if self._has_changes(root) and (effects := await self._contradicted_at_end(root, has_result=has_result)):
             self._warn_of_used(effects[0])
+        if has_result:
+            await self._warn_if_rolled_back(root)
+            await self._warn_of_kept(root)
 
     async def _contradicted_at_end(self, root: Scope, *, has_result: bool) -> list[StoredCall]:
         """Return the stored effects that the run's end may contradict."""
@@ -633,9 +689,24 @@ def _passing(effect: StoredCall) -> str:
     return f"without having asked for its stored call of {effect.label}. If one effect replaces the other, both happen"
 
 
+def _beside(effect: StoredCall) -> str:
+    return f"after it has made its call of {effect.label} with the other result, so these effects may disagree"
+
+
+def _has_free_arguments(call: Call) -> bool:
+    """Return whether an effect is found again even if some of its arguments have changed."""
+    if call.once_per is None:
+        return bool(call.given)
+    return call.once_step is not None and not call.once_step.given.keys() <= {*call.once_per}
+
+
 def _between(replacements: list[Replacement], calls: Iterable[StoredCall]) -> list[StoredCall]:
     """Return the calls after the first replaced step and before the last replacement, the oldest first."""
     if not replacements:
         return []
     first_seq, last_seq = min(each.old.seq for each in replacements), max(each.seq for each in replacements)
-    return sorted((each for each in calls if first_seq < each.seq < last_seq), key=lambda each: each.seq)
+    found = [each for each in calls if first_seq < each.seq < last_seq]
+    if switched := [each for each in replacements if each.earlier]:
+        agree = {each for each in found if any(step.was_in_use(each.seq) for step in switched)}
+        found = [each for each in found if each not in agree or any(step.surrounds(each.seq) for step in replacements)]
+    return sorted(found, key=lambda each: each.seq)

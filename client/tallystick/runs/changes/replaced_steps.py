@@ -3,6 +3,9 @@
 A stored step is replaced if the code passes over it, and a later call of the same function fails or has another
 result, as after a deploy has changed a prompt. `outdated_decisions.py` checks what has followed the earlier result.
 
+After a rollback, or while old and new workers take turns, a run gets the earlier result again. Notes say when it has
+changed from one result to the other.
+
 A person can let the changed step of a held run keep its stored result, which its later calls then get again.
 """
 
@@ -10,8 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from bisect import bisect
 from collections import Counter, deque
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
@@ -19,6 +23,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, function_in, stored_label
 from tallystick.runs.notes import FAILURE, KEPT, REPLACED, Note
@@ -33,16 +38,27 @@ if TYPE_CHECKING:
 
 
 class Replacement(NamedTuple):
-    """A stored step, and the call that has taken its place. `seq` is infinite if this execution has made that."""
+    """A stored step, and the call that has taken its place.
+
+    Attributes:
+        seq: where it has last taken that place. It is infinite if this execution has done so.
+        earlier: where it had taken the place before and has lost it again, in turns.
+    """
 
     old: StoredCall
     name: str
     seq: float
     is_turn: bool = False
     has_failed: bool = False
+    earlier: Sequence[float] = ()
 
     def surrounds(self, seq: float) -> bool:
-        return self.old.seq < seq < self.seq
+        """Return whether the run had the replaced result at a seq."""
+        return self.old.seq < seq < self.seq and not self.was_in_use(seq)
+
+    def was_in_use(self, seq: float) -> bool:
+        """Return whether the run had its present result at a seq, and has lost it for a while since."""
+        return bisect(self.earlier, seq) % 2 == 1
 
     def precedes(self, other: Replacement) -> bool:
         """Return whether both of its calls came before those of another. A later deploy's replacement doesn't."""
@@ -108,6 +124,7 @@ class ReplacedSteps:
         self._by_scope: WeakKeyDictionary[Scope, _Results] = WeakKeyDictionary()
         self._turns: list[Replacement] = []
         self._digests: dict[str, str] = {}
+        self._noted_state: tuple[object, ...] = ()
 
     def call_ends(self, call: Call, *, has_failed: bool) -> None:
         """Record that the code gets the result of a call, or its stored error."""
@@ -178,22 +195,51 @@ class ReplacedSteps:
         for new in list(suspects) if any(by_label.values()) else ():
             passed = by_label.get(new.label)
             if passed and new.follows(passed[0]) and await self._differ(old := passed.popleft(), new):
-                found.append(Replacement(old, new.name, new.seq, has_failed=new.has_failed))
+                *earlier, seq = new.seq, *self._seqs_in_use(old.name, new.name, is_back=False)
+                found.append(Replacement(old, new.name, seq, has_failed=new.has_failed, earlier=earlier))
         return found
 
-    async def note_replacements(self, root: Scope) -> None:
-        """Remember the replaced steps before an effect that may rest on their new results."""
-        for each in await self.find(root):
-            if not (each.is_turn or self._notes.get(REPLACED, key := digest_of([each.old.name, each.name]))):
-                self._notes.add(REPLACED, key, {"stored": each.old.name, "new": each.name})
+    async def note_results_in_use(self, scope: Scope) -> None:
+        """Before a new effect or a wait, store for each replaced step which of its results the run now has."""
+        state = scope.id, self._stored.asked_seq, *map(self.count_suspects, scope.chain)
+        if state == self._noted_state:  # A long loop mustn't repeat the search.
+            return
+        self._noted_state = state
+        found = [each for around in scope.chain if self.count_suspects(around) for each in await self.find(around)]
+        pairs = [(each.old.name, each.name, False) for each in found if not each.is_turn]
+        pairs += [(each.name, each.old.name, True) for each in self.rolled_back(scope.chain[0])]
+        for old, new, is_back in pairs:
+            if not self._notes.get(REPLACED, key := digest_of([old, new])):
+                self._notes.add(REPLACED, key, {"stored": old, "new": new})
+            seqs = self._switches(old, new)
+            if len(seqs) % 2 != is_back and math.inf not in seqs:
+                self._notes.replace(REPLACED, _switch_key(old, new), {"earlier": seqs})
+        if pairs and not is_dry_run():
+            await self._notes.write()
 
-    def rolled_back(self, root: Scope) -> list[Replacement]:
-        """Return those pairs the other way round, if the code asks for the older call again."""
-        return [
-            Replacement(new, old.name, math.inf)
-            for old, new in self._noted_pairs
-            if new.is_unasked(root) and not old.is_unasked(root)
-        ]
+    def _switches(self, old: str, new: str) -> list[float]:
+        """Return where the run went back to the older result, then forth to the newer one, and so on."""
+        note = self._notes.get(REPLACED, _switch_key(old, new))
+        return [*note.value["earlier"], note.seq or math.inf] if note else []
+
+    def _seqs_in_use(self, old: str, new: str, *, is_back: bool) -> list[float]:
+        """Return these switches. They end with that of this execution, if it makes one."""
+        seqs = self._switches(old, new)
+        return seqs if len(seqs) % 2 == is_back else [*seqs, math.inf]
+
+    @property
+    def may_be_rolled_back(self) -> bool:
+        """Whether an earlier execution has replaced a step."""
+        return bool(self._noted_pairs)
+
+    def rolled_back(self, scope: Scope) -> list[Replacement]:
+        """Return the noted pairs the other way round, if the code in a scope asks for the older call again."""
+        found = []
+        for old, new in self._noted_pairs:
+            if old.id in scope.asked and new.id not in scope.asked:
+                *earlier, seq = self._seqs_in_use(old.name, new.name, is_back=True)
+                found.append(Replacement(new, old.name, seq, earlier=earlier))
+        return found
 
     @cached_property
     def _noted_pairs(self) -> list[tuple[StoredCall, StoredCall]]:
@@ -306,6 +352,10 @@ class ReplacedSteps:
             found = await self._replay.log.find(name)
             self._digests[name] = "" if found is None or found.result is None else digest_of(found.result)
         return self._digests[name]
+
+
+def _switch_key(old: str, new: str) -> str:
+    return digest_of(["switch", old, new])
 
 
 def is_parallel(scope: Scope) -> bool:
