@@ -35,10 +35,19 @@ from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_late_result, check_result_after_deadline
-from tests.integrations.loop_checks import ENDINGS, PROGRAM, LoopChecks, check_blocking_tool, execute
+from tests.integrations.loop_checks import (
+    ENDINGS,
+    PROGRAM,
+    LoopChecks,
+    check_blocking_tool,
+    execute,
+    replayed,
+    take_time,
+)
 from tests.integrations.missed_turns import MissedTurns
 from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
+from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
 ROLES = {"user-prompt": "user", "text": "assistant", "tool-return": "tool", "retry-prompt": "tool"}
@@ -338,6 +347,22 @@ def test_a_toolset_of_another_kind_is_refused_unless_a_function_returns_it():
 
 def caller_of(*tools):
     return Agent("test", name="boss", tools=tools, capabilities=[TallystickDurability()])
+
+
+def test_the_check_lists_a_tool_that_has_called_a_step_before_its_subagent():
+    async def delegate() -> str:
+        await take_time(1)
+        return (await Agent("test", name="sub", tools=[refund], capabilities=[TallystickDurability()]).run("7")).output
+
+    async def check(_cluster, client):
+        async with client.worker(replayed):
+            await has_status(await client.agent("ann").start(replayed), "waiting")
+        [result] = await client.check_runs(replayed)
+        assert [each.partition(":")[0] for each in result.unchecked] == ["tool/delegate"]
+
+    refund = Tool(scenario.refund, requires_approval=True)
+    PROGRAM["body"] = lambda _: answer(caller_of(delegate))
+    scenario.simulate(check)
 
 
 def test_a_subagent_without_the_capability_gets_no_key_but_the_tool_around_it_does():
