@@ -178,7 +178,9 @@ def test_an_agent_with_runs_of_a_workflow(tab, client):
         run.result()
     expect(point_of(page)).to_contain_text("n: 1")
     show(page, "Steps")
-    expect(lists_of(page).get_by_role("listitem").filter(has_text="page-draft")).to_contain_text("completed")
+    drafts = lists_of(page).get_by_role("listitem").filter(has_text="page-draft")
+    expect(drafts).to_have_count(1)  # The list that was shown before has two such rows.
+    expect(drafts).to_contain_text("completed")
     expect(lists_of(page)).not_to_contain_text("run::")
 
 
