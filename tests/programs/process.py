@@ -312,6 +312,9 @@ class _AgentCalls:
 
 
 def _rightly_warns_of_cleanup(request, world: World) -> bool:
-    """A cancel can't run the cleanup inside a step whose process was killed, and the run has to say so."""
+    """A run has to say if a cleanup has failed, or if a cancel couldn't run that inside a killed step."""
+    text = request.SerializeToString()
+    if world.has_replaced_cancel and b"after a cancel, so a cleanup may be incomplete" in text:
+        return True
     is_due = "CANCEL" in world.lines and any(line.startswith("KILL") for line in world.lines)
-    return is_due and b"cleanup inside that call may not have run" in request.SerializeToString()
+    return is_due and b"cleanup inside that call may not have run" in text
