@@ -150,6 +150,25 @@ class SubagentLimits:
         self._run(work, ONE, texts=("both", "twice"), runs=1)
         assert len(results) == 4
 
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("texts", [("both",), ("twice", "both")], ids=["tool", "subagent's tool"])
+    @pytest.mark.parametrize("numbers", [{"concurrency": 1}, {"concurrency": 2, "rate": 1, "per_s": 5}])
+    def test_the_steps_in_a_tool_take_turns_with_its_permit(self, texts, numbers):
+        starts, limit = [], tallystick.Limit("tools", **numbers)
+
+        @tallystick.step(name="embed", limit=limit)
+        async def embed(number):
+            starts.append(asyncio.get_running_loop().time())
+            await asyncio.sleep(2)
+
+        self._run(lambda: asyncio.gather(embed(1), embed(2)), limit, texts=texts)
+        assert len(starts) == 2 * 2 * 2 ** len(texts)
+        assert min(later - earlier for earlier, later in pairwise(starts)) >= (4.5 if limit.rate else 2) - 0.001
+
     def test_a_deadlock_in_a_subagents_tool_fails_the_run(self):
+        async def work():
+            async with tallystick.current_run().agent.limit(ONE):
+                await send_note("inside")
+
         with pytest.raises(Exception, match="would wait forever"):
-            self._run(needs_same_limit, ONE, texts=("twice", "twice"), runs=1)
+            self._run(work, ONE, texts=("twice", "twice"), runs=1)

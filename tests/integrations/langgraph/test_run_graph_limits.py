@@ -372,8 +372,9 @@ async def runs_inline(order: int) -> str:
 
 @tool
 async def nests(order: int) -> str:
-    """Call a step that needs the tool's own limit."""
-    return await ask_sdk()
+    """Enter a block that needs the tool's own limit."""
+    async with tallystick.current_run().agent.limit(ONE):
+        return await ask_sdk()
 
 
 @pytest.mark.parametrize(("name", "is_elsewhere"), [("nests", False), ("runs_inline", False), ("runs_inline", True)])

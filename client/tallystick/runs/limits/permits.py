@@ -76,7 +76,7 @@ class Permit:
         task: the one that has entered its block, if that belongs to a workflow's own code.
         can_move: says whether its wait in a task of a graph may continue on another worker.
         jobs: what threads of the default pool are doing under it.
-        is_shared: it is for a call of an adapter. Such calls directly inside it use it too, one at a time.
+        is_shared: it is for a call of an adapter. Such calls and steps directly inside it use it too, one at a time.
         borrower: the permit that is using its row.
         returned: is set when that permit is given up.
         workers: for a block, the attempts that have begun in it and their threads, as long as they are at work.
@@ -130,8 +130,9 @@ class Permit:
         return self.around[-1] if self.around and self.limit.concurrency and self.shares(self.around[-1]) else None
 
     def shares(self, outer: Permit) -> bool:
-        """Return whether it is for a subagent's call, and `outer` is for a tool around it with the same limit."""
-        return self.is_shared and outer.is_shared and outer.owner is self.owner and outer.queue == self.queue
+        """Return whether it is for a step or a subagent's call, and `outer` is for a tool around it with that limit."""
+        is_same = outer.owner is self.owner and outer.queue == self.queue
+        return is_same and outer.is_shared and not self.name.endswith(BLOCK)
 
     def is_waived(self, scope: Scope, handling: BaseException | None) -> bool:
         """Return whether the calling code cleans up work that began before this block was added."""
@@ -343,7 +344,7 @@ class Permits:
             self._taken[permit.name] = permit
 
     async def _borrow(self, permit: Permit, lender: Permit, call: Call) -> bool:
-        """Wait for the permit of the tool around a subagent's call. Return False if that tool has ended."""
+        """Wait for the permit of the tool around a call. Return False if that tool has ended."""
         self.state_turns.check_can_give_way(permit, call)
         async with self._first_in_line((lender, ()), permit, call):
             if lender.borrower and lender.returned and not permit.is_held:
