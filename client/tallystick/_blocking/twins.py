@@ -2438,8 +2438,8 @@ class SyncAgent:
         """In a workflow, claim a task of a context's board for this run. The task need not be on the board.
 
         The claim lasts through waits and changes of worker, and ends when the run does. A failed run that is retried
-        takes the task again, unless someone else has claimed it in between. A run that takes over from a failed one
-        gets a warning, since it may repeat that run's effects with its own keys.
+        takes the task again, unless someone else has claimed it in between. A run that takes over from a failed or
+        cancelled one gets a warning, since it may repeat that run's effects with its own keys.
 
         Example:
             with agent.claim("plan", "tasks", "t1") as claim:

@@ -520,7 +520,7 @@ class Execution:
             with suppress(TallystickError, TimeoutError):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
                     for claim in self.claims:
-                        await claim.run_has_ended(may_retry=status == workflow_pb2.RUN_STATUS_FAILED)
+                        await claim.run_has_ended(is_cut=status != workflow_pb2.RUN_STATUS_DONE)
 
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))

@@ -293,8 +293,10 @@ class RunHandle(Generic[ResultT]):
                     run_name = self._store.namespace, self._agent, self._id
                     command = resolve_command(*run_name, held if needs_id else "", verb, "--call", "NAME")
                     advice = (
-                        f"name a stored call, as in `{command}`, or with call= in Python. `tallystick run show` has "
-                        f"their times and results. These calls fit, and the oldest is first: {', '.join(names)}"
+                        f"name a stored call that this hold offers, as in `{command}`, or with call= in "
+                        "Python. `tallystick run show` has their times and results. If parallel tasks have made them, "
+                        "a wrong choice swaps their results, so deploy the earlier code if you can't see which is "
+                        f"right. These calls fit, and the oldest is first: {', '.join(names)}"
                     )
                 elif verb in answers:
                     advice = f"leave out the call's name, since this hold offers only a plain {verb!r}"

@@ -32,7 +32,7 @@ class HeldClaim(Protocol):
     def forgotten_after(self, errors: list[BaseException]) -> list[Note]:
         """Return the note of its release if one of these errors has caused that, so that a retry takes it again."""
 
-    async def run_has_ended(self, *, may_retry: bool) -> None:
+    async def run_has_ended(self, *, is_cut: bool) -> None:
         """Free the task for older clients, which don't look at the run."""
 
 

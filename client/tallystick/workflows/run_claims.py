@@ -174,7 +174,7 @@ class _Held:
                 if not self._note("released"):
                     self._add_note("released")
                     await self._notes.write()
-                await self._change("release", partial(self._ended, may_retry=error is not None))
+                await self._change("release", partial(self._ended, is_cut=error is not None))
 
         if not self._execution.suspension.over.done():  # A suspension leaves the block too.
             self._released_for = error
@@ -185,14 +185,15 @@ class _Held:
         was_cancelled = isinstance(self._released_for, asyncio.CancelledError)  # A failing task cancels its siblings.
         return [note] if note and (was_cancelled or any(each is self._released_for for each in errors)) else []
 
-    async def run_has_ended(self, *, may_retry: bool) -> None:
+    async def run_has_ended(self, *, is_cut: bool) -> None:
         if not self._is_over:
-            await self._change("release", partial(self._ended, may_retry=may_retry))
+            await self._change("release", partial(self._ended, is_cut=is_cut))
 
-    def _ended(self, _epoch: int, held: ClaimInfo | None, *, may_retry: bool) -> Operation | None:
+    def _ended(self, _epoch: int, held: ClaimInfo | None, *, is_cut: bool) -> Operation | None:
+        """If its work was cut off, the entry stays. A retry needs it, and so does the warning of the next holder."""
         if held is None or held.holder != self.info.holder or held.is_finished:
             return None
-        return entry(replace(held, until_unix_ms=0)) if may_retry else ops.delete(pointer(held.task))
+        return entry(replace(held, until_unix_ms=0)) if is_cut else ops.delete(pointer(held.task))
 
     def _own(self, held: ClaimInfo | None) -> ClaimInfo:
         if held is None or held.holder != self.info.holder:

@@ -93,13 +93,13 @@ async def test_a_claim_ends_with_its_run(cluster, client, end):
         assert await is_free(client)
 
 
-@pytest.mark.parametrize(("end", "warns"), [("fail", True), ("done", False)])
+@pytest.mark.parametrize(("end", "warns"), [("fail", True), ("cancel", True), ("done", False)])
 @simulated(contexts=True)
-async def test_a_run_warns_if_it_takes_over_the_task_of_a_failed_one(cluster, client, end, warns):
+async def test_a_run_warns_if_it_takes_over_the_task_of_one_that_was_cut_off(cluster, client, end, warns):
     await client.create_context("plan")
     async with client.worker(until_the_end):
-        await has_status(await client.agent("ann").start(until_the_end), "waiting")
-        await client.agent("ann").send(end)
+        await has_status(first := await client.agent("ann").start(until_the_end), "waiting")
+        await (first.cancel() if end == "cancel" else client.agent("ann").send(end))
         await asyncio.sleep(1)
         await has_status(run := await client.agent("bob").start(until_the_end), "waiting")
     assert ["agent 'ann' left unfinished" in each for each in (await run.info()).warnings] == [True] * warns

@@ -60,7 +60,7 @@ _ONLY_IF_INSERTED: Final = ". That is right for an inserted turn. If you have re
 _LOOKS_EQUAL: Final = (
     "agent {!r} has several turns without a key whose inputs look equal. If they are for different items, which only "
     "an object, a closure or a graph's system prompt names, a deploy that reorders them gives an item the wrong turn. "
-    "In that case, give each turn a key that names its item"
+    "In that case, give each turn a key that names its item, and rename the workflow if it has open runs"
 )
 
 
@@ -219,7 +219,7 @@ class LoopInput:
         self._replay.notes.warn(
             f"a replay gives a stored turn of agent {self._name!r} {what}. If they stand for another item, that item "
             "has got the wrong turn. A new wording is harmless. If your own code starts that agent, give each turn a "
-            "key that names its item"
+            "key that names its item. Rename the workflow then, since a new key holds open runs"
         )
 
     def _note_later_turn(self, label: str, place: JSON) -> None:
