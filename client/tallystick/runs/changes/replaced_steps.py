@@ -218,7 +218,7 @@ class ReplacedSteps:
             await self._notes.write()
 
     def _switches(self, old: str, new: str) -> list[float]:
-        """Return where the run went back to the older result, then forth to the newer one, and so on."""
+        """Return where the run has changed to the older result, then to the newer one, and so on."""
         note = self._notes.get(REPLACED, _switch_key(old, new))
         return [*note.value["earlier"], note.seq or math.inf] if note else []
 
