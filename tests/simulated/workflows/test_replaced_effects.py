@@ -352,6 +352,15 @@ async def test_a_renamed_lasting_step_of_an_old_run_is_reported_and_held(cluster
     assert len(bank) == 1
 
 
+@simulated()
+async def test_a_hold_says_that_an_old_effect_may_have_moved_into_a_step(cluster, client):
+    with without_origins():
+        run = await before_deploy(client, lambda _: pay(7, "") if code.prompt == "old" else checkout("new"))
+    async with client.worker(deployed, strict=True):
+        assert "within another step" in (await is_held(run)).detail
+    assert len(bank) == 1
+
+
 async def interrupted_once(agent):
     await code.body(agent)
     if code.prompt == "old":

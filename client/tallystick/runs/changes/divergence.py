@@ -548,4 +548,6 @@ def _difference(call: Call, stored: StoredCall) -> tuple[str, str]:
         return f" {'outside' if stored.origin.outer else 'inside'} a step, which it didn't do before", ""
     if stored.origin.outer and stored.origin.scope_id != call.caller.scope.id:
         return " with other arguments than it did before, or within a changed step", ""
+    if call.caller.scope.inside and not stored.origin.effect:  # 0.3.0 didn't store the steps around a call.
+        return " within another step, or with other arguments than it did before", ""
     return " with other arguments than it did before", ""
