@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import tallystick
 from tallystick.runs.current import CURRENT
@@ -86,6 +87,47 @@ async def check_result_after_deadline(endpoints, namespace, turn, *, then_waits)
         (warning,) = (await run.info()).warnings
     assert "the tool 'pay' has finished after its turn was cut off" in warning
     return warning
+
+
+async def check_effect_after_deadline(folder, turn, *, has_effect):
+    """Let `turn(agent, tool)` lose a race. The next effect has to wait for a blocking tool that has taken its key."""
+    may_end, has_begun, has_released = threading.Event(), threading.Event(), asyncio.Event()
+    events, world.is_down = [], False
+
+    def pay(amount: int) -> str:
+        """Pay an amount."""
+        assert not has_effect or tallystick.current_run().effect_key
+        has_begun.set()
+        assert may_end.wait(WITHIN_S)
+        events.append("paid")
+        return "paid"
+
+    @tallystick.step
+    async def stop():
+        await until(has_begun.is_set)
+
+    @tallystick.step
+    async def release(effect_key):
+        events.append("released")
+        has_released.set()
+
+    async def race(agent):
+        await agent.first(turn=turn(agent, pay), stop=stop())
+        events.append("cut")
+
+    @tallystick.workflow(strict=True)
+    async def releasing(agent):
+        await race(agent)
+        await release()
+
+    async with tallystick.connect(folder / "agents") as client, client.worker(releasing):
+        run = await client.agent("ann").start(releasing)
+        await until(lambda: events)
+        with suppress(TimeoutError):  # This gives the effect the chance to overtake the tool.
+            await asyncio.wait_for(has_released.wait(), 1 if has_effect else WITHIN_S)
+        may_end.set()
+        await run.result(timeout_s=WITHIN_S)
+    assert events == (["cut", "paid", "released"] if has_effect else ["cut", "released", "paid"])
 
 
 async def check_result_beside_error(folder, monkeypatch, turn, *, is_caught):

@@ -18,6 +18,52 @@ async def use_permit(seconds):
     await asyncio.sleep(seconds)
 
 
+class Shop:
+    def __init__(self):
+        self.cart, self._seen = [], []
+
+    async def add(self) -> None:
+        self.cart.append(30)
+
+    async def look(self) -> None:
+        self._seen.append(30)
+
+
+KINDS_OF_SHOPS = ["method", "shared", "list", "object", "number", "cache"]
+
+
+def adding(kind, shared):
+    """Return a tool that changes some data. Only the changes to `shared` and to a cache aren't missed in a replay."""
+    shop, cart, total = Shop(), [], 0
+
+    async def add_to_list() -> None:
+        cart.append(30)
+
+    async def add_to_object() -> None:
+        shop.cart.append(30)
+
+    async def add_to_number() -> None:
+        nonlocal total
+        total += 30
+
+    closures = {"list": add_to_list, "object": add_to_object, "number": add_to_number}
+    return {"method": shop.add, "shared": shared.add, "cache": shop.look, **closures}[kind]
+
+
+async def check_hold_for_shop(client, workflow, kind):
+    """The workflow uses a tool from `adding`, is suspended, and then puts an order into the bank."""
+    is_lost = kind not in ("shared", "cache")
+    async with client.worker(workflow):
+        run = await client.agent("ann").start(workflow)
+        if is_lost:
+            assert "had changed in it" in (await is_held(run)).detail
+            assert not world.bank
+            await run.resolve("repeat")
+        await run.result(timeout_s=600)
+    assert [*world.bank] == ["order"]
+    assert ["has changed during" in each for each in (await run.info()).warnings] == [True] * is_lost
+
+
 class ToolWarnings:
     async def call(self, tool, context=None, timeout_s=None, **options):
         """Run an agent that calls this tool once, with the framework's own timeout."""
@@ -109,6 +155,21 @@ class ToolWarnings:
 
         PROGRAM["body"] = body
         simulate(scenario)
+
+    @pytest.mark.long(keep=2)
+    @pytest.mark.parametrize("kind", KINDS_OF_SHOPS)
+    def test_a_strict_run_is_held_if_a_tool_has_changed_its_own_data(self, kind):
+        async def body(agent):
+            add = adding(kind, shared)
+            await self.call(add)
+            await agent.sleep(60)
+            await self.call(take_order)
+
+        async def take_order() -> None:
+            world.bank["order"] = 1
+
+        shared, PROGRAM["body"] = Shop(), body
+        simulate(lambda _cluster, client: check_hold_for_shop(client, replayed, kind))
 
     def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
         execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))

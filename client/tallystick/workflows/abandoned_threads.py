@@ -1,4 +1,4 @@
-"""Keep a run from overtaking a step on a thread whose caller was cancelled, as by a race or a `TaskGroup`.
+"""Keep a run from overtaking a step or a tool on a thread whose caller was cancelled, as by a race or a `TaskGroup`.
 
 `cancellation.py` does the same for the cancel of a whole run.
 """
@@ -8,17 +8,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.changes.candidates import is_of_program, is_write
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
+from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.threads import POOL_TASK, AwaitedThread
 from tallystick.workflows.cancellation import THREAD_STEPS_S, Cancellation, is_cancel
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Cancelled
 
 _LOOK_AGAIN_S: Final = 0.05
+
+
+class _Tool(NamedTuple):
+    """A tool or a graph's task that was cut off. `step` is the name of the step that has started its threads."""
+
+    effects: Effects
+    label: str
+    step: str
 
 
 class AbandonedThreads:
@@ -30,6 +39,7 @@ class AbandonedThreads:
         """The blocking steps that are in an attempt, abandoned or not."""
         self._cancelled: set[Call] = set()
         """The async steps that were cancelled while they had work on a thread."""
+        self._tools: set[_Tool] = set()
         self._awaited: set[Call] = set()
         """The calls in progress on threads that weren't abandoned when those calls began."""
 
@@ -69,23 +79,31 @@ class AbandonedThreads:
             self._blocking.pop(call, None)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
-        """Record that the code gets the outcome of a call. An adapter sees to the threads of its own tools."""
+        """Record that the code gets the outcome of a call. An adapter reports its own tools with `add_tool`."""
         self._awaited.discard(call)
         if is_cancel(error) and self._cancellation.open_job(call.name) and is_of_program(call.caller.scope, call.label):
             self._cancelled.add(call)
 
+    def add_tool(self, effects: Effects, label: str, step: str) -> None:
+        """Record that a tool was cut off. It is waited for only once it has begun an effect, so that deadlines hold."""
+        if self._cancellation.open_job(step):
+            self._tools.add(_Tool(effects, label, step))
+
     async def wait_before(self, call: Call) -> None:
         """Let a cleanup wait for the abandoned steps, and any other effect for those that are effects too."""
-        if not (self._blocking or self._cancelled):
+        if not (self._blocking or self._cancelled or self._tools):
             return
         run = call.caller.scope.run
         until_s = run.loop.time() + THREAD_STEPS_S
-        while not self._suspension.over.done() and (earlier := self._still_ahead_of(call)):
+        while not self._suspension.over.done() and (earlier := self._still_ahead_of(call) or self._tool_ahead_of(call)):
             if run.loop.time() < until_s:
                 await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
                 continue
-            self._blocking.pop(earlier, None)
-            self._cancelled.discard(earlier)
+            if isinstance(earlier, _Tool):
+                self._tools.discard(earlier)
+            else:
+                self._blocking.pop(earlier, None)
+                self._cancelled.discard(earlier)
             run.replay.notes.warn(
                 f"{call.label} no longer waits for the cancelled step {earlier.label}, which still works on a thread "
                 f"after {THREAD_STEPS_S:g} seconds. Check in which order they have taken effect"
@@ -101,6 +119,18 @@ class AbandonedThreads:
         is_cleanup = is_cancel(call.caller.handling) or call.has_lost
         ahead = (each for each in abandoned if is_cleanup or (is_effect(call) and is_effect(each)))
         return next((each for each in ahead if each.name not in around), None)
+
+    def _tool_ahead_of(self, call: Call) -> _Tool | None:
+        scope = call.caller.scope
+        self._tools = {each for each in self._tools if self._cancellation.open_job(each.step)}
+        around = {each.inside for each in scope.chain}
+        if any(each.step in around for each in self._tools) or _is_abandoned(call):
+            return None  # Two such tools would wait for each other.
+        is_cleanup = is_cancel(call.caller.handling) or call.has_lost
+        is_own = is_of_program(scope, call.label) or is_write(call.label)  # The adapter has to save the cut turn.
+        if not (is_own and (is_cleanup or scope.run.replay.is_effect(call))):
+            return None
+        return next((each for each in self._tools if each.effects.has_any), None)
 
 
 def _is_abandoned(call: Call) -> bool:

@@ -68,7 +68,7 @@ class WorkflowControl:
         self._stored, self._store, self._output, self._delays = stored, store, output, delays
         self._code, self._suspension, self._cancellation = code, suspension, cancellation
         self._cuts, self._restore = cuts, restore
-        self._abandoned = AbandonedThreads(cancellation, suspension)
+        self.abandoned: Final = AbandonedThreads(cancellation, suspension)
         self.skipped_cleanups: Final = SkippedCleanups()
         self.failed_cleanups: Final = FailedCleanups()
         self._call_count = 0
@@ -87,7 +87,7 @@ class WorkflowControl:
 
     async def call_begins(self, call: Call) -> None:
         self._count_call(call, 1)
-        self._abandoned.call_begins(call)
+        self.abandoned.call_begins(call)
         await self._suspension.check_not_over()
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
@@ -112,11 +112,11 @@ class WorkflowControl:
     async def admit(self, call: Call) -> None:
         if call.caller.scope.inside:
             await self._output.keep_order(call)
-        self._abandoned.check(call)
+        self.abandoned.check(call)
         await self._cancellation.admit(call)
         if not call.has_outcome:
             if may_undo(call) and not self._cancellation.is_delivered:
-                await self._abandoned.wait_before(call)
+                await self.abandoned.wait_before(call)
             if call.label in WAITS:
                 call.caller.scope.run.replay.divergence.mix_ups.has_waited = True
             note_if_in_handler(call)
@@ -148,7 +148,7 @@ class WorkflowControl:
 
     @contextmanager
     def attempting(self, call: Call) -> Iterator[None]:
-        with self.ending.attempting(call), self._abandoned.attempting(call):
+        with self.ending.attempting(call), self.abandoned.attempting(call):
             yield
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
@@ -229,7 +229,7 @@ class WorkflowControl:
                 if self._cancellation.is_delivered and is_parallel:
                     self.failed_cleanups.call_ends(call, error)
         finally:
-            self._abandoned.call_ends(call, error)
+            self.abandoned.call_ends(call, error)
             self._cancellation.call_ends(call, error)
             self._count_call(call, -1)
 

@@ -9,7 +9,7 @@ from typing import Annotated, TypedDict
 
 import pytest
 from langchain_core.language_models.chat_models import BaseChatModel
-from langchain_core.messages import AIMessageChunk
+from langchain_core.messages import AIMessage, AIMessageChunk
 from langchain_core.outputs import ChatGenerationChunk
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
@@ -25,6 +25,7 @@ from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations import durable_scenario as shared
 from tests.integrations.durable_scenario import Message, simulate, world
 from tests.integrations.langgraph.graphs import thread
+from tests.integrations.tool_warnings import KINDS_OF_SHOPS, Shop, adding, check_hold_for_shop
 from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
 from tests.simulated.workflows.test_deploys import is_held
 
@@ -468,6 +469,26 @@ def test_a_strict_run_is_held_before_its_graph_continues_without_a_change_to_the
             await run.result(timeout_s=60)
 
     simulate(scenario)
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("kind", KINDS_OF_SHOPS)
+def test_a_strict_run_is_held_if_a_tool_has_changed_its_own_data(kind):
+    async def take_order(_state):
+        await tallystick.current_run().agent.sleep(60)
+        world.bank["order"] = 1
+
+    def graph():
+        tools = ToolNode([tool("add", description="Add an item.")(adding(kind, shared_shop))])
+        return StateGraph(MessagesState).add_sequence([("t", tools), take_order]).add_edge(START, "t").compile()
+
+    @tallystick.workflow(strict=True)
+    async def shop(agent):
+        reply = AIMessage("", tool_calls=[{"name": "add", "args": {}, "id": "1"}])
+        await run_graph(agent, graph(), {"messages": [reply]})
+
+    shared_shop = Shop()
+    simulate(lambda _cluster, client: check_hold_for_shop(client, shop, kind))
 
 
 def test_a_node_that_changes_a_captured_variable_gets_a_warning(caplog):

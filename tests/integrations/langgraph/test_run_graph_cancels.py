@@ -10,7 +10,7 @@ from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, refund, simulate
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import Model, chat, deploy
-from tests.integrations.late_results import check_result_after_deadline
+from tests.integrations.late_results import check_effect_after_deadline, check_result_after_deadline
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -116,13 +116,21 @@ def test_the_next_turn_has_a_reply_that_has_used_up_the_budget():
     assert simulate(scenario) == ["a", "done: a", "b", "done: b", "c", "done: c", "d", "done: d"]
 
 
+def paying(agent, pay):
+    return run_graph(agent, bot(pay), {"messages": [("user", "fail")]})
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("has_effect", [True, False])
+async def test_an_effect_after_a_deadline_waits_for_a_blocking_tool_with_a_key(tmp_path, has_effect):
+    pytest.importorskip("langchain")  # Inside the workflow, a skip would only fail the run.
+    await check_effect_after_deadline(tmp_path, paying, has_effect=has_effect)
+
+
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("then_waits", [False, True])
 async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoints, namespace, then_waits):
     pytest.importorskip("langchain")  # Inside the workflow, a skip would only fail the run.
-
-    def paying(agent, pay):
-        return run_graph(agent, bot(pay), {"messages": [("user", "fail")]})
 
     @tallystick.workflow
     async def told(agent):

@@ -23,6 +23,7 @@ from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import (
+    check_effect_after_deadline,
     check_late_result,
     check_result_after_deadline,
     check_result_beside_error,
@@ -822,6 +823,12 @@ async def test_a_run_is_not_replayed_for_a_permit_that_its_own_tool_holds(cluste
 
 async def paying(agent, pay):
     await TestScenario().saved_turn(agent, "fail", pay)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("has_effect", [True, False])
+async def test_an_effect_after_a_deadline_waits_for_a_blocking_tool_with_a_key(tmp_path, has_effect):
+    await check_effect_after_deadline(tmp_path, paying, has_effect=has_effect)
 
 
 @pytest.mark.long(keep=1)

@@ -34,7 +34,7 @@ from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
 from tests.integrations.durable_scenario import Message, world
-from tests.integrations.late_results import check_late_result, check_result_after_deadline
+from tests.integrations.late_results import check_effect_after_deadline, check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import (
     ENDINGS,
     PROGRAM,
@@ -718,6 +718,12 @@ def test_the_model_is_not_told_that_a_finished_call_had_invalid_arguments():
 
 async def paying(agent, pay):
     await TestScenario().saved_turn(agent, "fail", pay)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("has_effect", [True, False])
+async def test_an_effect_after_a_deadline_waits_for_a_blocking_tool_with_a_key(tmp_path, has_effect):
+    await check_effect_after_deadline(tmp_path, paying, has_effect=has_effect)
 
 
 @pytest.mark.long(keep=1)

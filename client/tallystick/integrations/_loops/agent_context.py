@@ -10,9 +10,10 @@ import sys
 import sysconfig
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import islice
+from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, cast
 
 from pydantic import BaseModel
@@ -61,6 +62,16 @@ def snapshot(context: object, scope: Scope | None = None) -> Snapshot:
         return Snapshot("", "")
 
 
+def data_digest(value: object, scope: Scope) -> str:
+    """Return `Snapshot.data` for plain data or one of the program's own objects, and "" for anything else."""
+    package = execution.package if (execution := execution_of(scope)) else ""
+    is_plain = value is None or isinstance(value, (*SCALARS, dict, list, tuple, set, deque, SimpleNamespace))
+    if is_plain or not _is_of_library(type(value).__module__, package):
+        with suppress(Exception):  # Another thread is changing it, or a proxy in it refuses to be read.
+            return _digest(value, package, is_whole=False)
+    return ""
+
+
 def find_change(scope: Scope, during: str, context: object, before: Snapshot) -> dict[str, JSON]:
     """If the context has changed during a tool or a task, log a warning, and return what `check_skipped` needs."""
     if (after := snapshot(context, scope)) == before:
@@ -96,7 +107,7 @@ def checked_callback(name: str, place: JSON, context: object) -> Iterator[None]:
 
 
 async def check_context(scope: Scope, label: str, context: object) -> None:
-    """Hold a strict run before a tool or a graph gets a context that lacks such a change."""
+    """Hold a strict run before a tool or a graph gets a context or a variable that lacks such a change."""
     execution = execution_of(scope)
     if execution and not (execution.cancellation.is_wanted or any(each.has_lost for each in contestants_in(scope))):
         call = Call(scope.caller(), label, "")

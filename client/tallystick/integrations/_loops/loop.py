@@ -200,7 +200,8 @@ class Loop:
         if self.port_check and (is_tool or is_effect):
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
         self.check_not_ended(label, place)
-        if context in outer.run.replay.lost_changes and not self._replays_outcome(label, place):
+        runs_program = is_tool or (may_suspend and not (only_asks or is_effect))
+        if runs_program and outer.run.replay.lost_changes.concerns(context) and not self._replays_outcome(label, place):
             await check_context(outer, label, context)
         if is_tool and self._may_have_missed_turns() and not self._replays_outcome(label, place):
             await self.missed_turns.check(outer, self.id, label, model_output_digest(arguments))
@@ -218,11 +219,11 @@ class Loop:
         if is_tool:
             self._note_start(label, place)
 
-        has_attempted = False
+        attempted: Scope | None = None
 
         async def attempt() -> Any:
-            nonlocal has_attempted
-            has_attempted = True
+            nonlocal attempted
+            attempted = _scope()
             if name != first and (is_approved or (is_tool and end.is_made_again(first))):
                 _scope().identity = first  # The tool keeps its steps and its key.
                 warn_before_repeat(_scope())
@@ -266,7 +267,7 @@ class Loop:
             only_asks=only_asks,
             on_admitted=note_unsaved,
             turn_input=given.to_store if given else "",
-            may_clean_up=is_tool or (may_suspend and not (only_asks or is_effect)),
+            may_clean_up=runs_program,
         )
         earlier = self.earlier_end if outer is self.scope and self.earlier_end.is_known else None
         is_doomed = bool(earlier and earlier.had_failed)
@@ -287,7 +288,9 @@ class Loop:
                     result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
             except asyncio.CancelledError:
                 cut.set()
-                if self.options and not has_attempted and is_cut_for_good(outer):
+                if is_tool and attempted and attempted.effects and (execution := execution_of(outer)):
+                    execution.control.abandoned.add_tool(attempted.effects, label, attempted.inside)
+                if self.options and not attempted and is_cut_for_good(outer):
                     warn_of_lost_calls(outer, name, self.options)
                 raise
             except Exception as error:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.agent_context import find_change, snapshot
+from tallystick.integrations._loops.agent_context import check_skipped, find_change, snapshot
 from tallystick.integrations._loops.missed_answers import has_open_question
+from tallystick.integrations._loops.tool_variables import ToolVariables, check_skipped_tool
 from tallystick.runs.current import CURRENT
-from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_clock import StepClock
 
@@ -33,16 +33,16 @@ class _PermitWatch(StepClock):
 
 @contextmanager
 def checked_tool(name: str, function: object, context: object, timeout_s: float | None) -> Iterator[dict[str, JSON]]:
-    """Warn if a tool changes the agent's context or a captured variable, or if a framework's timeout counts its waits.
+    """Warn if a tool changes the agent's context or its own variables, or if a framework's timeout counts its waits.
 
-    The caller stores the yielded dict with the tool's result, for `check_skipped`.
+    The caller stores the yielded dict with the tool's result, for `check_replayed_tool`.
     """
     scope, found = cast("Scope", CURRENT.get()), dict[str, JSON]()
     before, began_s = snapshot(context, scope), scope.run.loop.time()
     scope.clock = watch = _PermitWatch(scope.clock)
-    variables = CapturedVariables([function])
+    variables = ToolVariables(scope, [function])
     yield found
-    variables.warn_if_changed(f"the tool {name!r}")
+    found |= variables.find_change(f"the tool {name!r}")
     found |= find_change(scope, f"the tool {name!r}", context, before)
     is_late = timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s
     if is_late and ((asks := has_open_question(scope)) or watch.has_waited):
@@ -51,3 +51,9 @@ def checked_tool(name: str, function: object, context: object, timeout_s: float 
             f"the framework's timeout has ended the tool {name!r} {when}. "
             'Use tool_calls={"timeout_s": ...} instead, which leaves out the waits for people and permits'
         )
+
+
+def check_replayed_tool(function: object, context: object, stored: Mapping[str, Any]) -> None:
+    """Give the run a warning if a replay has skipped a tool whose changes are missing now."""
+    check_skipped(context, stored)
+    check_skipped_tool(cast("Scope", CURRENT.get()), function, stored)

@@ -1,4 +1,4 @@
-"""Check whether a turn may continue from its checkpoint, after a deploy and under its `recursion_limit`."""
+"""Check whether a turn may continue from its checkpoint, after a deploy or an edit, and under its `recursion_limit`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,22 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
 from langgraph.errors import GraphRecursionError
 from langgraph.pregel import Pregel
-from langgraph.types import PregelTask
+from langgraph.types import PregelTask, StateSnapshot
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import Invalid
-from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, due_nodes, obstacle, skipped_nodes
+from tallystick.errors import Conflict, Invalid
+from tallystick.integrations._loops.missed_answers import has_open_question
+from tallystick.integrations.langgraph.configs import checkpoint_id_of
+from tallystick.integrations.langgraph.graph_shape import (
+    DEPLOY_EARLIER,
+    SEND_AGAIN,
+    Shape,
+    due_nodes,
+    obstacle,
+    skipped_nodes,
+)
 from tallystick.runs.notes import BEGUN, Notes
+from tallystick.runs.scope import Scope
 
 
 class RecursionLimit(NamedTuple):
@@ -53,6 +63,42 @@ class Continuation:
             if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):
                 await self.check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
 
+    async def check_edit(self, own: RunnableConfig, edited: RunnableConfig, asked: set[str], step: Scope) -> None:
+        """Compare the turn's last checkpoint with the one that `update_state` has made of it.
+
+        Args:
+            asked: the ids of the turn's last interrupts. A task's result proves nothing, since `as_node` stores one.
+            step: the one that runs the graph, in which a task may have asked a question itself.
+        """
+        before, after = await self._graph.aget_state(own), await self._graph.aget_state(edited)
+        due = {each.name for each in after.tasks}
+        waiting = {task.name for task in before.tasks if any(each.id in asked for each in task.interrupts)}
+        if has_open_question(step) and due.isdisjoint(nodes := {each.name for each in before.tasks}):
+            waiting = nodes
+        for node in sorted(waiting - _interrupted(after)):
+            if node not in due:
+                raise Conflict(
+                    f"this turn can't continue, since update_state has moved its thread past the node {node!r}, which "
+                    "would have acted on the answer to its question. Edit the thread so that this node is next, and "
+                    f"retry the run. Otherwise, check which of its effects have happened, and {SEND_AGAIN}"
+                )
+            self._notes.add_warning(  # It has to be stored before the node can finish.
+                _edit_key(after, node),
+                f"update_state has changed the thread while the node {node!r} was waiting at an interrupt, and that "
+                "node hasn't asked again. So the answer had no effect. Check whether what was approved has happened, "
+                "and whether the thread has tool calls without results",
+            )
+        if skipped := {each.name for each in before.tasks if each.result is None} - due:
+            self._notes.warn(
+                f"update_state has moved the thread past the unfinished nodes {', '.join(sorted(skipped))}, so this "
+                "turn has continued without them. Check what they have left undone"
+            )
+
+    def note_stop(self, state: StateSnapshot) -> None:
+        """Take the state at which the graph has stopped. A node that asks again after an edit needs no warning."""
+        for node in _interrupted(state):
+            self._notes.withdraw_warning(_edit_key(state, node))
+
     async def recursion_limit(
         self, found: CheckpointTuple, config: RunnableConfig, start: RunnableConfig | None, count: str
     ) -> RecursionLimit | None:
@@ -72,3 +118,11 @@ class Continuation:
             before = await self._saver.aget_tuple(start) if start else None
             first = before.metadata["step"] + 2 if before else 0  # The input takes two checkpoints.
         return RecursionLimit(limit, first)
+
+
+def _interrupted(state: StateSnapshot) -> set[str]:
+    return {each.name for each in state.tasks if each.interrupts}
+
+
+def _edit_key(state: StateSnapshot, node: str) -> str:
+    return digest_of(["edit", checkpoint_id_of(state.config), node])

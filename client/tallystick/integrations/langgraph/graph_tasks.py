@@ -664,6 +664,8 @@ class GraphTasks(BaseCallbackHandler):
                 self._execution.waits.cuts.end_waits(scope, is_cut=True)
                 if part.label.startswith("tool/") and not part.runner:
                     keep_worker(self._root.scope)
+                if not self._timeouts.invocation.expired():
+                    self._execution.control.abandoned.add_tool(part.effects, part.label, self._root.scope.inside)
             if isinstance(error, ParentCommand | None):
                 self.answers.check_end(scope, part.label)
                 self._execution.waits.cuts.close_questions(scope)

@@ -7,7 +7,6 @@ interrupted, and the questions are asked between those steps. The turn's checkpo
 from __future__ import annotations
 
 import asyncio
-import inspect
 import itertools
 import math
 from collections import Counter
@@ -41,6 +40,7 @@ from tallystick.integrations._loops.loop import (
 )
 from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
+from tallystick.integrations._loops.tool_variables import ToolVariables
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
@@ -79,7 +79,6 @@ from tallystick.integrations.langgraph.unfinished_turns import (
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import ASK
-from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.notes import BEGUN, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
@@ -175,6 +174,10 @@ async def run_graph(
     with another name. Two unnamed graphs count as different only if they share no node or none of their tools, or if
     the code now waits before it runs the graph. Their models and system prompts can't be compared.
 
+    If you edit the thread with `update_state` while a turn waits at an interrupt, the node runs again once its question
+    is answered, and the person is asked about the new state. If the node no longer interrupts, the answer has no effect
+    and the run gets a warning. An edit that moves the thread past that node, as `as_node` can, fails the turn.
+
     A turn fails if a deploy has removed or moved a node at which it continues. To notice that in a subgraph which your
     code invokes, `run_graph` wraps the methods `stream` and `astream` of all graphs in the process.
 
@@ -217,7 +220,8 @@ async def run_graph(
         allowed_types: Your own classes in the state, if the graph has no checkpointer. See `TallystickSaver`.
 
     Raises:
-        Conflict: Another turn has continued the thread since this one began, or a deleted agent has left it.
+        Conflict: Another turn has continued the thread since this one began, an edit has skipped its interrupt, or a
+            deleted agent has left it.
         Invalid: The caller is no async workflow, the graph has breakpoints or another kind of checkpointer, or the
             default thread is that of another agent.
         NotFound: A replay needs the turn's last checkpoint, which has been removed.
@@ -311,7 +315,7 @@ class _Turn:
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
         self._continuation = Continuation(self._graph, self._saver, scope.run.replay.notes)
-        self._context_at_start, self._variables = snapshot(context, scope), CapturedVariables(_functions_of(graph))
+        self._context_at_start, self._variables = snapshot(context, scope), ToolVariables(scope, _code_of(graph))
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._next_turn: NextTurn | None = None
@@ -322,6 +326,8 @@ class _Turn:
         self._questions: dict[str, tuple[str, int]] = {}
         """By an interrupt's key, the step that asks it, and where an earlier execution has stored it, or else 0."""
         self._open_interrupts: list[_Asked] = []
+        self._last_asked: set[str] = set()
+        """The ids of the last interrupts, which stay here once they are answered."""
         self._declined: set[str] = set()
         """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
@@ -365,6 +371,7 @@ class _Turn:
         self._stored_shape = note.value["shape"] if note else shape
         if note := self._scope.run.replay.notes.get(BEGUN, self._context_key):
             check_skipped(self._context, note.value)
+            self._variables.check_skipped(note.value)
         if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
             calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
             with calling, self._scope.order.looking(), outside_runs(), if_over:
@@ -390,6 +397,7 @@ class _Turn:
         for number in itertools.count():
             end = await self._call("graph.run", number, partial(self._advance, given, answers))
             asked = self._open_interrupts = end["interrupts"]
+            self._last_asked = {each["key"].partition(":")[0] for each in asked}
             tasks = {each["task"]: _is_approval(each) for each in asked}
             self._scope.run.replay.divergence.interrupted[self._name] = tasks
             if not asked:
@@ -538,6 +546,7 @@ class _Turn:
             tasks.check_new_interrupt(id_, raised.value)
         state = await self._state()
         self._check_own(state.metadata or {}, may_be_edited=True)
+        self._continuation.note_stop(state)
         if state.next and not asked:
             raise _breakpoint_error()
         await self._revise_text(state, given)
@@ -735,13 +744,13 @@ class _Turn:
     def _check_output(self, ns: str, writes: list[tuple[str, Any]]) -> None:
         self._note_shape(ns)
         self._note_context()
-        self._variables.warn_if_changed("a graph's task")
         self._refusal = self._refusal or check_stored_values(self._scope.run, self._saver.serde, writes)
         check_secrets(self._scope.run, self._saver, writes)
 
     def _note_context(self) -> None:
-        """Note a change of the context before a task's result is stored, since a replay skips that task."""
+        """Note a change of the context or a variable before a task's result is stored, since a replay skips it."""
         run, change = self._scope.run, find_change(self._scope, "a graph's task", self._context, self._context_at_start)
+        change |= self._variables.find_change("a graph's task")
         note = run.replay.notes.get(BEGUN, self._context_key)
         if change and not (note and change.items() <= note.value.items()):
             run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._context_key, change)
@@ -770,6 +779,8 @@ class _Turn:
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
         await self._continuation.check_nodes(self._at(), self._stored_shape, self._shape)
+        if found and last and found is not last:
+            await self._continuation.check_edit(found.config, last.config, self._last_asked, scope)
         if self._tasks is None:  # Otherwise, this graph has written the checkpoint or was checked against it.
             if found and (names := unknown_fields(self._graph, found.checkpoint)):
                 start = await self._saver.aget_tuple(at) if (at := self._at_start()) else None
@@ -848,10 +859,11 @@ def _breakpoint_error() -> Invalid:
     )
 
 
-def _functions_of(graph: Any) -> list[object]:
-    """Return the functions of a graph's nodes and of the tools in them, apart from the framework's own."""
-    nodes = [each.bound for each in graph.nodes.values()]
+def _code_of(graph: Any) -> list[object]:
+    """Return the tools and functions in a graph and its subgraphs, apart from the framework's own."""
+    graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
+    nodes = [node.bound for each in graphs for node in getattr(each, "nodes", {}).values()]
     tools = [tool for each in nodes for tool in getattr(each, "tools_by_name", {}).values()]
     found = [getattr(each, name, None) for each in (*nodes, *tools) for name in ("func", "afunc", "coroutine")]
-    functions = filter(inspect.isroutine, found)
-    return [each for each in functions if not str(each.__module__).startswith(("langchain", "langgraph"))]
+    modules = ((each, str(getattr(each, "__module__", ""))) for each in (*filter(None, found), *tools))
+    return [each for each, module in modules if not module.startswith(("langchain", "langgraph"))]

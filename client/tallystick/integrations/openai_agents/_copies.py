@@ -34,7 +34,7 @@ from tallystick._model.json import JSON
 from tallystick._model.outline import is_record
 from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.agent_context import check_skipped, checked_callback
+from tallystick.integrations._loops.agent_context import checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._loops.errors import refusal_in, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
@@ -45,7 +45,7 @@ from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
-from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
+from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.runs.current import CURRENT
@@ -398,11 +398,13 @@ class DurableCopies:
                 has_failed = True
             return output
 
+        function = getattr(tool, "__wrapped__", None)
+
         async def attempt() -> object:
             nonlocal spent
             spent, own = spent or Usage(), cast("Scope", CURRENT.get())
             deadline_s = own.run.loop.time() + (tool.timeout_seconds or math.inf)
-            watched = checked_tool(tool.name, getattr(tool, "__wrapped__", None), context.context, tool.timeout_seconds)
+            watched = checked_tool(tool.name, function, context.context, tool.timeout_seconds)
             with tallying(context.usage, spent.add), watched as found:
                 result = await invoke()
             if has_failed or own.run.loop.time() >= deadline_s:  # The SDK's timeout doesn't reach `on_error`.
@@ -448,7 +450,7 @@ class DurableCopies:
         )
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if spent is None:
-            check_skipped(context.context, stored)
+            check_replayed_tool(function, context.context, stored)
         else:
             self._hidden.forget(place)  # If a retry has made the call again, its new result is judged anew.
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.

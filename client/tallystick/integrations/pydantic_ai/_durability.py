@@ -58,7 +58,6 @@ from tallystick._model.outline import outline
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
-from tallystick.integrations._loops.agent_context import check_skipped
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
@@ -69,7 +68,7 @@ from tallystick.integrations._loops.options import LoopOptions, Price, StepOptio
 from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
-from tallystick.integrations._loops.tool_checks import HOOK_WARNING, checked_tool
+from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
 from tallystick.integrations._loops.uncounted_calls import watching_calls
 from tallystick.integrations.pydantic_ai._checks import (
     has_hooks_around_model,
@@ -555,7 +554,7 @@ class _Step:
                 _restore_requests(loop, ctx)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and spent is None:
-            check_skipped(ctx.deps, stored)
+            check_replayed_tool(_function_of(params), ctx.deps, stored)
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
             added += skipped

@@ -1,0 +1,80 @@
+"""Notice that a replay has lost a tool's change to its own object or to a variable that it has captured.
+
+Other runs may share those, so a change counts as lost only if the data is exactly as it was before the tool.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, Final
+
+from tallystick._inspection.closures import captured
+from tallystick._model.json import JSON
+from tallystick.integrations._loops.agent_context import data_digest
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.scope import Scope
+
+_CHANGED: Final = "tallystick_changed_variables"
+_WARNING: Final = (
+    "{} has changed during {}. A replay skips what has finished, so that change is gone after an approval or a "
+    "restart. If the run relies on it, return the value or write it to the state"
+)
+
+
+class ToolVariables:
+    """Remembers the data of some tools or nodes, each of which is a function or an object."""
+
+    def __init__(self, scope: Scope, tools: Iterable[object]) -> None:
+        self._scope, self._tools = scope, [*tools]
+        self._before = self._digests()
+
+    def find_change(self, during: str) -> dict[str, JSON]:
+        """Log what has changed during the described work, and return what `check_skipped` needs."""
+        now = self._digests()
+        changed = {key: before for key, before in self._before.items() if before and now.get(key) not in ("", before)}
+        for key in changed:
+            warn_once(_WARNING.format(_name_in(key), during))
+        return {_CHANGED: {"during": during, "before": {**changed}}} if changed else {}
+
+    def check_skipped(self, stored: Mapping[str, Any]) -> None:
+        """Take what was stored for work that this replay skips. Warn if one of its changes is missing."""
+        run, change = self._scope.run, stored.get(_CHANGED, {})
+        for key, before in change.get("before", {}).items():
+            if self._before.get(key) == before:
+                run.warn(_WARNING.format(_name_in(key), change["during"]))
+                run.replay.lost_changes.add_variable(_name_in(key), change["during"])
+
+    def _digests(self) -> dict[str, str]:
+        values: dict[str, object] = {}
+        for tool in self._tools:
+            place = getattr(tool, "__qualname__", type(tool).__qualname__)
+            for name, value in _variables(tool):
+                while values.setdefault(f"{place}:{name}", value) is not value:  # One factory has made several tools.
+                    place += "+"
+        distinct = {id(each): each for each in values.values()}
+        digests = {key: data_digest(each, self._scope) for key, each in distinct.items()}
+        return {key: digests[id(each)] for key, each in values.items()}
+
+
+def check_skipped_tool(scope: Scope, tool: object, stored: Mapping[str, Any]) -> None:
+    """Check the stored result of a tool call that a replay skips."""
+    if _CHANGED in stored:
+        ToolVariables(scope, [tool]).check_skipped(stored)
+
+
+def _variables(tool: Any) -> Iterator[tuple[str, object]]:
+    if isinstance(tool, partial):
+        yield "the data in a partial", [*tool.args, *tool.keywords.values()]
+        tool = tool.func
+    owner = getattr(tool, "__self__", None) if inspect.isroutine(tool) else tool
+    if owner is not None and not isinstance(owner, type):
+        yield f"the {type(owner).__name__} object", owner
+    for name, value in captured(inspect.unwrap(tool)).items() if inspect.isroutine(tool) else ():
+        if not name.startswith("_"):  # That marks a cache.
+            yield f"the captured variable {name}", value
+
+
+def _name_in(key: str) -> str:
+    return key.partition(":")[2]
