@@ -15,6 +15,13 @@ async def test_bytes_in_the_result_of_a_tool_come_back_as_bytes(store, twin):
         assert (await twin.load(name)).messages[0].parts == parts
 
 
+async def test_numbers_that_json_lacks_come_back_as_they_were(store, twin):
+    results = [float("nan"), {"rows": [float("-inf"), None, b"\xfb"], "tallystick_numbers": float("inf")}]
+    parts = [ToolReturnPart("read", each, f"c{n}") for n, each in enumerate(results)]
+    await store.save(Conversation(conversation_id="c", messages=[ModelRequest(parts=parts)]))
+    assert repr([each.content for each in (await twin.load("c")).messages[0].parts]) == repr(results)
+
+
 async def test_a_run_with_a_tool_is_shown_as_messages(store, client):
     def stock() -> dict:
         return {"tea": 3}

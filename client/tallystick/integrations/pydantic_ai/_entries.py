@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
@@ -34,6 +35,7 @@ REMEMBERED: Final = 10_000
 
 _MAX_LIMIT: Final = 2**31 - 1  # more saves than a state can hold
 _BYTES: Final = "tallystick_bytes"
+_NUMBERS: Final = "tallystick_numbers"
 _UNTYPED: Final = ("content", "metadata")  # the fields of a tool's result that may hold any value
 
 
@@ -48,41 +50,44 @@ class Row(NamedTuple):
 def to_row(entry: ConversationEntry) -> Row:
     """Serialize an entry."""
     text = ModelMessagesTypeAdapter.dump_json([entry.message])[1:-1].decode()
-    places = [
-        place
-        for index, part in enumerate(entry.message.parts)
-        for field in _UNTYPED
-        for place in _places_of_bytes(getattr(part, field, None), [index, field])
-    ]
-    return Row(entry.id, entry.parent_id, f'{text[:-1]},"{_BYTES}":{json.dumps(places)}}}' if places else text)
+    marks: dict[str, list[object]] = {}
+    for index, part in enumerate(entry.message.parts):
+        for field in _UNTYPED:
+            for kind, mark in _marks(getattr(part, field, None), [index, field]):
+                marks.setdefault(kind, []).append(mark)
+    return Row(entry.id, entry.parent_id, f"{text[:-1]},{json.dumps(marks)[1:]}" if marks else text)
 
 
-def _places_of_bytes(value: object, place: list[int | str]) -> Iterator[list[int | str]]:
+def _marks(value: object, place: list[int | str]) -> Iterator[tuple[str, object]]:
+    """Yield the places of the values that JSON changes. Bytes become a text, and a NaN or an infinity becomes null."""
     if isinstance(value, bytes):
-        yield place
+        yield _BYTES, place
+    elif isinstance(value, float) and not math.isfinite(value):
+        yield _NUMBERS, [place, str(value)]
     elif isinstance(value, list | tuple):
         for index, each in enumerate(value):
-            yield from _places_of_bytes(each, [*place, index])
+            yield from _marks(each, [*place, index])
     elif isinstance(value, dict):
         for key, each in value.items():
             if isinstance(key, str | int):
-                yield from _places_of_bytes(each, [*place, str(key)])
+                yield from _marks(each, [*place, str(key)])
 
 
-def _restore_bytes(message: ModelMessage, text: str) -> None:
-    for index, *keys, last in json.loads(text).get(_BYTES, ()) if _BYTES in text else ():
+def _restore_marked(message: ModelMessage, text: str) -> None:
+    marks = json.loads(text) if _BYTES in text or _NUMBERS in text else {}
+    for (index, *keys, last), number in [*((each, "") for each in marks.get(_BYTES, ())), *marks.get(_NUMBERS, ())]:
         holder: Any = vars(message.parts[index])
         with suppress(LookupError, TypeError, ValueError):  # Pydantic AI has made an object of the dict around them
             for key in keys:
                 holder = holder[key]
-            holder[last] = base64.urlsafe_b64decode(holder[last])
+            holder[last] = float(number) if number else base64.urlsafe_b64decode(holder[last])
 
 
 def to_entries(rows: Sequence[Row]) -> list[ConversationEntry]:
     """Deserialize entries."""
     messages = ModelMessagesTypeAdapter.validate_json("[" + ",".join(row.message for row in rows) + "]")
     for row, message in zip(rows, messages, strict=True):
-        _restore_bytes(message, row.message)
+        _restore_marked(message, row.message)
     return [
         ConversationEntry(id=row.id, parent_id=row.parent_id, message=message)
         for row, message in zip(rows, messages, strict=True)
