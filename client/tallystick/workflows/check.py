@@ -251,6 +251,8 @@ class _DryExecution(Execution):
             problem = f"a step gets its earlier result back, although {made[0].label} was called with the newer one"
         if not problem and self._replay.outdated.has_changed_turn:
             problem = "a limit, a guardrail or a validator no longer ends one of its turns as it did before"
+        if not problem and self._was_waiting and (label := self._dry.unrecorded_writes.suspect):
+            problem = f"it may repeat a call of {label}, since a worker of 0.3.0 made such calls without storing them"
         if problem and is_adapters_marker(new_call):
             new_call = ""
         return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)

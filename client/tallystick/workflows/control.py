@@ -78,7 +78,7 @@ class WorkflowControl:
         """A step that has returned stores its result before its caller gets the cancel of its task or of a budget."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
         self._order = CallOrder(code)
-        self._unrecorded_writes = UnrecordedWrites(has_run_before=stored.has_run_before)
+        self.unrecorded_writes: Final = UnrecordedWrites(has_run_before=stored.has_run_before)
 
     @property
     def output(self) -> StepOutput:
@@ -124,7 +124,7 @@ class WorkflowControl:
                 await self._cuts.withdraw_questions()
             await self.ending.hold(call)
             await self._suspension.before_making(call.caller.scope)
-            self._unrecorded_writes.call_is_made(call)
+            self.unrecorded_writes.call_is_made(call)
             if self._restore:
                 self._restore.call_is_made(call)
 

@@ -24,6 +24,8 @@ class UnrecordedWrites:
 
     def __init__(self, *, has_run_before: bool) -> None:
         self._is_replaying = has_run_before
+        self.suspect = ""
+        """The label of the write that the run has got a warning about, if any."""
 
     def call_is_made(self, call: Call) -> None:
         """Record a call that has no stored outcome."""
@@ -31,6 +33,7 @@ class UnrecordedWrites:
             return
         self._is_replaying, replay = False, call.caller.scope.run.replay
         if call.label in _WRITES and not any(map(replay.stored.has_label, _READS | _WRITES)):
+            self.suspect = call.label
             replay.notes.warn(
                 f"the replay of a run of agent {call.caller.scope.run.agent[1]} has made a call of {call.label} that "
                 "isn't stored. If a worker of 0.3.0 has begun this run, it may have made that change too, so check "

@@ -529,6 +529,23 @@ def test_a_replay_warns_of_a_change_that_an_older_worker_may_have_made(place):
     assert ["a worker of 0.3.0" in each for each in PROGRAM["warnings"]] == [True] * (place == "unrecorded")
 
 
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_the_check_reports_a_change_that_an_older_worker_may_have_made(is_recorded):
+    async def body(agent):
+        with nullcontext() if is_recorded or checks else outside_runs():
+            await TallystickSessions(agent.client).session("ann").add_items([{"role": "user", "content": "hello"}])
+        await agent.receive()
+
+    async def check(_cluster, client):
+        async with client.worker(replayed):
+            await has_status(await client.agent("ann").start(replayed), "waiting")
+        checks.append("begun")
+        assert [each.is_safe for each in await client.check_runs(replayed)] == [is_recorded]
+
+    checks, PROGRAM["body"] = [], body
+    scenario.simulate(check)
+
+
 def test_the_replay_of_a_tool_warns_of_equal_steps_whose_order_is_left_to_chance():
     @tallystick.step
     async def draw():
