@@ -1,6 +1,7 @@
 """An approval covers the defaults of the arguments that the model has left out."""
 
 import math
+from contextlib import suppress
 from itertools import count
 from typing import Annotated
 
@@ -69,6 +70,26 @@ class ApprovedDefaults:
         execute(lambda _: self.buy_with(with_lines(next(fees, 500))), [True])
         assert list(world.bank.values()) == [-18]
         assert PROGRAM["question"]["arguments"] == {"amount": [{"cents": 5, "fee": 10}, {"cents": 1, "fee": 2}]}
+
+    def test_a_new_constraint_that_rejects_an_approved_call_is_reported(self):
+        async def refund(amount: Annotated[int, Field(le=1)]) -> str:
+            return await scenario.refund(amount)
+
+        async def deploy(_cluster, client):
+            async with client.worker(replayed):
+                await has_status(run := await client.agent("ann").start(replayed), "waiting")
+                assert (await client.check_runs(replayed))[0].is_safe
+                tools.append(refund)
+                assert not (await client.check_runs(replayed))[0].is_safe
+                await client.answer((await anext(client.questions())).id, value=True)
+                with suppress(Exception):  # A framework may also fail the turn.
+                    await run.result(timeout_s=60)
+            return await run.info()
+
+        tools, PROGRAM["body"] = [scenario.refund], lambda _: self.buy_with(tools[-1])
+        info = simulate(deploy)
+        assert list(world.bank.values()) == [9, 9]
+        assert info.error or any("constraints for 'amount'" in each for each in info.warnings)
 
     def test_a_call_is_refused_until_its_tool_takes_the_approved_arguments_again(self, monkeypatch):
         monkeypatch.setitem(scenario.SCRIPTS, "buy", [[("refund", [{"cents": 1, "fee": 2}])]])

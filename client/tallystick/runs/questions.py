@@ -199,7 +199,7 @@ def schema_of(schema: Mapping[str, JSONLike] | type | None) -> JSON:
         from pydantic import TypeAdapter
 
         document = cast("JSON", TypeAdapter(schema).json_schema())
-    _validator(document)
+    schema_validator(document)
     return document
 
 
@@ -221,7 +221,7 @@ def check_answer(question: Question, answer: object) -> JSON:
         if not isinstance(value, bool):
             raise _unfit(question, "it must be yes or no (True or False)")
         return value
-    validator = _validator(question.response_schema)
+    validator = schema_validator(question.response_schema)
     if validator is None:
         raise Invalid("the answer cannot be checked: install jsonschema-rs", metadata={"question": question.id})
     error = next(validator.iter_errors(value), None)
@@ -245,7 +245,7 @@ def _unfit(question: Question, why: str) -> Invalid:
     )
 
 
-def _validator(schema: JSON) -> Draft202012Validator | None:
+def schema_validator(schema: JSON) -> Draft202012Validator | None:
     """Return the validator of a schema; None if the library is not installed."""
     try:
         from jsonschema_rs import Draft202012Validator, RegexOptions, ValidationError

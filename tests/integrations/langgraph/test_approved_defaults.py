@@ -4,13 +4,14 @@ import inspect
 import math
 
 import pytest
+from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, Field, create_model
 
 import tallystick
-from tests.integrations.durable_scenario import simulate
+from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_added_guards import Paying, agents, middleware
-from tests.integrations.langgraph.test_run_graph import answer_next, chat, deploy
+from tests.integrations.langgraph.test_run_graph import Model, answer_next, chat, deploy
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -71,6 +72,38 @@ def test_an_approved_call_gets_its_earlier_default_or_a_warning(mode, new, revie
         assert ["passes the earlier value" in each for each in (await run.info()).warnings] == is_passed
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("mode", [{}, {"interrupt_mode": "per_call"}], ids=["batched", "per_call"])
+@pytest.mark.parametrize("name", ["amount", "euros"])
+def test_the_check_reports_an_open_approval_whose_call_no_longer_fits(mode, name):
+    if mode.keys() - inspect.signature(middleware.HumanInTheLoopMiddleware).parameters.keys():
+        pytest.skip("this version of LangChain has only one mode")
+    paid = []
+
+    def deploy_with(**fields):
+        async def pay(**given) -> None:
+            paid.append(given)
+
+        paying = tool("pay", description="Pay.", args_schema=create_model("Pay", **fields))(pay)
+        asking = middleware.HumanInTheLoopMiddleware({"pay": True}, **mode)
+        deploy(agents.create_agent(Model(), [paying], middleware=[asking]))
+
+    async def scenario(_cluster, client):
+        deploy_with(amount=int)
+        world.is_down = False
+        async with client.worker(chat):
+            await has_status(run := await client.agent("ann").start(chat, "fail"), "waiting")
+            assert (await client.check_runs(chat))[0].is_safe
+            deploy_with(**{name: (int, Field(0, le=1))})
+            assert ("constraints" if name == "amount" else "no longer takes") in str(*await client.check_runs(chat))
+            if name == "amount":
+                await answer_next(client, run, answer=True)
+                await run.result(timeout_s=60)
+                assert ["constraints for 'amount'" in each for each in (await run.info()).warnings] == [True]
+
+    simulate(scenario)
+    assert not paid
 
 
 def test_a_call_is_refused_until_its_tool_takes_the_approved_arguments_again():

@@ -1,6 +1,7 @@
 """Which defaults a tool's JSON schema has for the fields that a call leaves out."""
 
-from typing import Literal
+import math
+from typing import Annotated, Literal
 
 import pytest
 from pydantic import BaseModel, Field, create_model
@@ -93,6 +94,24 @@ def test_no_default_hides_a_value_that_was_given_under_an_alias():
     earlier, present = ({"properties": {"amount": {"default": each}}} for each in (10, 20))
     call = ApprovedCall("pay", {"total": 900}, earlier, present)
     assert (call.shown(), call.restored()) == ({"total": 900}, None)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "is_rejected"),
+    [
+        (Annotated[int, Field(le=100)], True),
+        (Annotated[int, Field(le=100)] | None, True),
+        (str, True),
+        (Literal[1, 2], True),
+        (Literal[1, 150], False),
+        (Annotated[float, Field(le=math.inf)], False),
+    ],
+)
+def test_a_value_that_no_longer_fits_gives_a_warning(annotation, is_rejected):
+    earlier, present = (create_model("Pay", amount=each).model_json_schema() for each in (int, annotation))
+    call = ApprovedCall("pay", {"amount": 150}, earlier, present)
+    assert ["constraints for 'amount'" in each for each in call.warnings(is_restored=True)] == [True] * is_rejected
+    assert not ApprovedCall("pay", {"amount": 150}, present, present).warnings(is_restored=True)
 
 
 @pytest.mark.parametrize(("field", "text"), [({}, "requires 'tax'"), ({"default": 1}, "has got the parameter 'tax'")])

@@ -8,6 +8,7 @@ that is passed goes through validators and counts as set, unlike a default.
 from __future__ import annotations
 
 import json
+import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -15,11 +16,12 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import reduce
 from operator import getitem
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON, pointer, split_pointer
 from tallystick.errors import Invalid
+from tallystick.runs.questions import schema_validator
 
 Schema: TypeAlias = Mapping[str, Any]
 """The JSON schema of a tool's parameters, or a part of it."""
@@ -27,6 +29,8 @@ Schema: TypeAlias = Mapping[str, Any]
 Defaults: TypeAlias = dict[str, JSON]
 """Values by their paths in a call's arguments, such as `/lines/0/currency`."""
 
+_FINITE: Final = {"Infinity": sys.float_info.max, "-Infinity": -sys.float_info.max}
+_ABOUT_FIELDS: Final = ("required", "additionalProperties")
 _PASSED: Final = "The call passes the earlier value, so check its effect if the tool treats a given value differently"
 _NOT_PASSED: Final = "The call can't pass the earlier value, so check its effect"
 
@@ -78,12 +82,23 @@ class ApprovedCall:
             for path, value in defaults_of(self.arguments, schema).items()
             if value is not None and path not in known and "properties" in self.earlier
         )
-        arguments = with_defaults(self.arguments, restored)
-        texts.update(
-            f"tool/{self.tool} requires {_name(path)!r} now, so check whether it has rejected the approved call"
-            for path in _missing_fields(arguments, self.present) - _missing_fields(arguments, self.earlier)
-        )
+        texts.update(f"{each}, so check whether it has rejected the approved call" for each in self._misfits(restored))
         return sorted(texts)
+
+    def check_before_deploy(self) -> None:
+        """Raise `Invalid` if the tool would ignore an argument, or may reject the call that a person is asked about."""
+        self.check_arguments()
+        if misfits := self._misfits(self._restorable()):
+            raise Invalid(f"{min(misfits)}, so it may reject a call whose approval is open", metadata={"loop": ""})
+
+    def _misfits(self, restored: Defaults) -> set[str]:
+        """Describe what the tool's schema now objects to. The frameworks report such errors only to the model."""
+        arguments = with_defaults(self.arguments, restored)
+        missing = _missing_fields(arguments, self.present) - _missing_fields(arguments, self.earlier)
+        invalid = _invalid_fields(self.arguments, self.present) - _invalid_fields(self.arguments, self.earlier)
+        return {f"tool/{self.tool} requires {_name(path)!r} now" for path in missing} | {
+            f"tool/{self.tool} has another type or other constraints for {name!r} now" for name in invalid
+        }
 
     def _restorable(self) -> Defaults:
         omitted = _omitted_fields(self.arguments, self.present)
@@ -151,6 +166,16 @@ def _missing_fields(arguments: object, root: Schema) -> set[str]:
     required = {path + pointer(name) for path, _, form in objects for name in form.get("required") or ()}
     omitted = _omitted_fields(arguments, root).items()
     return required & {path for path, field in omitted if not (isinstance(field, Mapping) and "default" in field)}
+
+
+def _invalid_fields(arguments: object, root: Schema) -> set[str]:
+    """Return the names of the parameters whose values don't fit. The other functions see to which fields there are."""
+    schema = json.loads(schema_text(root), parse_constant=_FINITE.get)
+    with suppress(Invalid, ValueError):  # The schema is malformed, or the arguments aren't JSON.
+        if validator := schema_validator(schema):
+            errors = (each for each in validator.iter_errors(cast("Any", arguments)) if each.instance_path)
+            return {str(each.instance_path[0]) for each in errors if each.schema_path[-1] not in _ABOUT_FIELDS}
+    return set()
 
 
 def _unknown_fields(arguments: object, root: Schema, *, with_extras: bool = False) -> set[str]:

@@ -569,7 +569,7 @@ class Loop:
         keeps_approval = notes.get(KEPT, digest_of(self._first_name(f"approval/{tool}", place)))
         approved = self._approved_call(place, tool, arguments, schema, is_new=not was_asked)
         if is_dry_run() and self.awaits_approval(place, tool):
-            approved.check_arguments()
+            approved.check_before_deploy()
         shown = approved.shown()
         if not (was_asked or keeps_approval or is_hosted) and (kept := await self._kept_call(tool, place, arguments)):
             was_approved = notes.get(BEGUN, _approval_key(kept, shown))

@@ -49,6 +49,13 @@ class GraphDefaults(BaseCallbackHandler):
         paths = [_path(ns, call["name"]) for call in calls_in(request)]
         return {path: schema_text(self._schema(path)) for path in paths}
 
+    def check_open(self, asked: ToolSchemas, request: object) -> None:
+        """Raise `Invalid` if the calls of an unanswered interrupt no longer fit their tools."""
+        for path, text in asked.items():
+            for call in calls_in(request):
+                if call["name"] == path.rpartition("|")[2] and isinstance(given := call.get("args"), dict):
+                    ApprovedCall(call["name"], given, json.loads(text), self._schema(path)).check_before_deploy()
+
     def add_to(self, answer: Any, ns: str, request: object, question: Question) -> object:
         """Return an answer that also passes the changed defaults, as far as its question allows such edits.
 

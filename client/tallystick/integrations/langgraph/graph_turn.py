@@ -188,9 +188,9 @@ async def run_graph(
     If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
     decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
     middleware's node has finished, the call gets the new value. Either way, the run gets a warning. It fails if the
-    tool no longer takes an argument of the open approval. A nested object that could be any of several classes in a
-    union always gets the new value. Nothing is checked for tools that middleware adds at runtime, or in a subagent
-    that a tool invokes.
+    tool no longer takes an argument of the open approval, and gets a warning if a value no longer fits its parameter.
+    `tallystick run check` reports both. A nested object that could be any of several classes in a union always gets
+    the new default. Nothing is checked for tools that middleware adds at runtime, or in a subagent that a tool invokes.
 
     Example:
         @tallystick.workflow
@@ -406,6 +406,8 @@ class _Turn:
             for at, each in enumerate(asked):
                 name = first_call_name("graph.interrupt", [number, at], *self._home)
                 self._questions[each["key"]] = name, 0 if seq == math.inf else int(seq)
+                if REFUSE_WRITE.get() and not self._scope.run.replay.has_result(name):
+                    self._defaults.check_open(each.get("tool_schemas", {}), each["value"])
             places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
             times.update(places.keys())
             if any(times[place] > _TIMES_ASKED for place in places):
