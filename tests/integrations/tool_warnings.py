@@ -50,6 +50,15 @@ def adding(kind, shared):
     return {"method": shop.add, "shared": shared.add, "cache": shop.look, **closures}[kind]
 
 
+def adding_to(_context, _items=(30,)):
+    """Return a tool that changes this context. The underscores keep the check of captured variables out of it."""
+
+    async def add() -> None:
+        _context.extend(_items)
+
+    return add
+
+
 async def check_hold_for_shop(client, workflow, kind):
     """The workflow uses a tool from `adding`, is suspended, and then puts an order into the bank."""
     is_lost = kind not in ("shared", "cache")
@@ -102,12 +111,7 @@ class ToolWarnings:
     @pytest.mark.parametrize("items", [[], [30]])
     def test_a_replay_warns_if_it_skips_a_change_to_the_context(self, items):
         async def body(_agent):
-            cart = []
-
-            async def add() -> None:
-                cart.extend(items)
-
-            await self.call(add, cart)
+            await self.call(adding_to(cart := [], items), cart)
 
         execute(body)
         assert ["during the tool 'add'" in each for each in PROGRAM["warnings"]] == [True] * len(items)
@@ -135,12 +139,7 @@ class ToolWarnings:
     @pytest.mark.parametrize("write", ["update", "send", "start"])
     def test_it_is_also_held_before_it_writes_or_sends_what_such_a_context_has(self, write):
         async def body(agent):
-            cart = []
-
-            async def add() -> None:
-                cart.append(30)
-
-            await self.call(add, cart)
+            await self.call(adding_to(cart := []), cart)
             await agent.sleep(60)
             till = agent.client.agent("till")
             if write == "start":
@@ -179,13 +178,10 @@ class ToolWarnings:
         async def body(agent):
             cart = []
 
-            async def add() -> None:
-                cart.append(30)
-
             async def charge() -> None:
                 charged.append(cart)
 
-            await self.call(add, cart)
+            await self.call(adding_to(cart), cart)
             await agent.sleep(60)
             if second_context:
                 await self.call(charge, second_context(cart))
