@@ -81,7 +81,8 @@ class LateSpending:
         reporter = f"step {label}" if label else "code outside steps"
         return QuotaExceeded(
             f"{reporter} has reported usage {self._count(label)} times since the budget of run "
-            f"{self._stored.id!r} ran out. If your code catches the cancel, raise it again",
+            f"{self._stored.id!r} ran out. If your code catches the cancel, raise it again. A cancel can't interrupt "
+            "blocking code, so make each paid call of a blocking loop a step of its own",
             reason=Reason.RUN_QUOTA,
             metadata={"limit": str(_REPORTS), "field": "budget"},
         )
