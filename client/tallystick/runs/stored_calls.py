@@ -103,12 +103,13 @@ class StoredCalls:
         digests: the digests in the names of those of earlier executions.
         lasting: by name, the steps that earlier executions have begun and that outlive the run.
         asked_seq: where the newest of those began that the code has asked for.
+        asked_count: how often the code has asked for one of them.
     """
 
     def __init__(self, log: RunLog) -> None:
         self.by_name: Final[dict[str, StoredCall]] = {}
         self.digests: Final[set[str]] = set()
-        self.asked_seq = 0
+        self.asked_seq = self.asked_count = 0
         self.lasting: Final[dict[str, StoredCall]] = {}
         self._log = log
         self._dropped: set[str] = set()
@@ -189,6 +190,7 @@ class StoredCalls:
     def was_asked(self, stored: StoredCall) -> None:
         """Wake those who wait in `until_asked`."""
         self.asked_seq = max(self.asked_seq, stored.seq)
+        self.asked_count += 1
         for event in self._watchers.pop(stored.id, ()):
             event.set()
 

@@ -206,6 +206,7 @@ class Hold:
                 missed = passed or [*filter(None, [progress.unasked_effect()])]
                 if step := await self._run.replay.outdated.step_to_keep(call, missed):
                     about["changed_step"] = step._asdict()
+                await self._run.replay.replaced_steps.note_results_in_use(call.caller.scope)
                 progress.keep_waits()  # After a rollback, a cancel belongs where the run had been.
                 note = self._notes.add(HELD, _KEY, {**place, "label": call.label, "has_others": has_others, **about})
                 await self._notes.write()

@@ -5,7 +5,7 @@ import pytest
 import tallystick
 from tests.simulated.workflows.harness import happened, simulated
 from tests.simulated.workflows.test_deploys import is_held
-from tests.simulated.workflows.test_replaced_steps import prompt, send, sent, waiting, write
+from tests.simulated.workflows.test_replaced_steps import answer, prompt, send, sent, waiting, write
 
 pytestmark = pytest.mark.slow
 
@@ -43,9 +43,9 @@ strict = tallystick.workflow(name="alternating_strict", strict=True)(refund)
 lenient = tallystick.workflow(name="alternating_lenient")(refund)
 
 
-async def continued_by(cluster, client, workflow, prompts, how, **options):
+async def continued_by(cluster, client, workflow, prompts, *args, **options):
     """Begin a run with the old prompt, and let each of the others take it past one wait."""
-    run = await waiting(client, workflow, how, **options)
+    run = await waiting(client, workflow, *args, **options)
     for each in prompts.split():
         happened.append(f"{each} prompt")
         await cluster.sleep(110)
@@ -106,3 +106,93 @@ async def test_the_check_fails_before_a_rollback_that_contradicts_a_payment(clus
     happened.append("old prompt")
     [check] = await client.check_runs(strict)
     assert "gets its earlier result back" in check.problem
+
+
+@tallystick.step
+async def think(prompt, item):
+    return f"{prompt.split()[0]} {item}"
+
+
+@tallystick.workflow(strict=True)
+async def pays_items(agent):
+    for item in "ab":
+        await pay_by_arguments(await think(prompt(), item))
+        await agent.ask(f"Is {item} right?")
+        for _ in range(2):
+            await agent.sleep(1000)
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("woken_by", ["answer", "sleep"])
+@pytest.mark.parametrize("deployed", ["new prompt", "old but reworded prompt"])
+@simulated()
+async def test_a_result_from_before_a_rollback_is_not_taken_for_that_of_the_next_item(
+    cluster, client, deployed, woken_by
+):
+    async with client.worker(pays_items):
+        run = await waiting(client, pays_items)
+        if woken_by == "answer":
+            happened.append(deployed)
+            await answer(client)
+        else:
+            await answer(client)
+            await cluster.sleep(500)
+            happened.append(deployed)
+            await cluster.sleep(500)
+        await cluster.sleep(50)
+        happened.append("old prompt")
+        await cluster.sleep(2500)
+        info = await run.info()
+        assert not info.is_held, info.detail
+        await answer(client)
+        await run.result(timeout_s=2100)
+    assert (sent(), (await run.info()).warnings) == (["old a", "old b"], ())
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("last", ["old, third prompt", "old, second prompt"])
+@simulated()
+async def test_nor_is_a_result_from_between_several_deploys(cluster, client, last):
+    async with client.worker(pays_items):
+        happened.append("old, first prompt")
+        run = await waiting(client, pays_items)
+        happened.append("old, second prompt")
+        await answer(client)
+        await cluster.sleep(500)
+        for each in ("old, third prompt", last):
+            happened.append(each)
+            await cluster.sleep(1000)
+        info = await run.info()
+        assert not info.is_held, info.detail
+        await answer(client)
+        await run.result(timeout_s=2100)
+    assert (sent(), (await run.info()).warnings) == (["old, a", "old, b"], ())
+
+
+@simulated()
+async def test_a_third_prompt_with_the_first_result_does_not_contradict_a_payment(cluster, client):
+    async with client.worker(strict):
+        run = await continued_by(cluster, client, strict, "new new", "once_per")
+        happened.append("old but reworded prompt")
+        await cluster.sleep(110)
+        assert "may disagree" in (await is_held(run)).detail
+    assert sent() == ["new"]
+
+
+@tallystick.workflow(strict=True)
+async def gains_a_call(agent):
+    if prompt() != "old prompt":
+        await think(prompt(), "added")
+        await agent.sleep(10, key="added")
+    await think("old prompt", "first")
+    await agent.sleep(100)
+    await book(await agent.ask("Book it?"))
+
+
+@simulated()
+async def test_an_added_call_is_not_taken_for_a_rolled_back_one_when_it_changes(cluster, client):
+    async with client.worker(gains_a_call):
+        run = await continued_by(cluster, client, gains_a_call, "new new")
+        happened.append("third prompt")
+        await answer(client)
+        assert "may be about the earlier result" in (await is_held(run)).detail

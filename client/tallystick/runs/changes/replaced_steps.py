@@ -4,7 +4,8 @@ A stored step is replaced if the code passes over it, and a later call of the sa
 result, as after a deploy has changed a prompt. `outdated_decisions.py` checks what has followed the earlier result.
 
 After a rollback, or while old and new workers take turns, a run gets the earlier result again. Notes say when it has
-changed from one result to the other.
+changed from one result to the other. They also say which calls have stood in one place of the code, so that none of
+those is paired with the next item of a loop.
 
 A person can let the changed step of a held run keep its stored result, which its later calls then get again.
 """
@@ -18,7 +19,7 @@ from collections import Counter, deque
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
@@ -35,6 +36,10 @@ from tallystick.runs.threads import calling_task
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
     from tallystick.runs.replay import Replay
+
+_OTHER: Final = "new"
+_EQUAL: Final = "equal"
+"""The note of a pair has the later call in one of these two fields, depending on its result."""
 
 
 class Replacement(NamedTuple):
@@ -189,33 +194,68 @@ class ReplacedSteps:
     async def find(self, scope: Scope) -> list[Replacement]:
         """Pair each function's passed calls with those of later executions, and return the pairs that differ."""
         found = [each for each in self._turns if each.old.is_unasked(scope) and not scope.inside]
-        suspects, labels = self._results(scope).suspects, [*self._results(scope).new_suspects]
-        by_label = {label: deque(await self.passed(scope, label)) for label in labels}
-        # Most suspects have only followed the calls inside finished steps, and a long loop mustn't search them all.
-        for new in list(suspects) if any(by_label.values()) else ():
-            passed = by_label.get(new.label)
-            if passed and new.follows(passed[0]) and await self._differ(old := passed.popleft(), new):
+        for old, new in await self._pairs(scope):
+            if await self._differ(old, new):
                 *earlier, seq = new.seq, *self._seqs_in_use(old.name, new.name, is_back=False)
                 found.append(Replacement(old, new.name, seq, has_failed=new.has_failed, earlier=earlier))
         return found
 
+    async def _pairs(self, scope: Scope) -> list[tuple[StoredCall, _Result]]:
+        suspects, labels = self._results(scope).suspects, [*self._results(scope).new_suspects]
+        by_label = {label: deque(self._by_place(await self.passed(scope, label))) for label in labels}
+        pairs = []
+        # Most suspects have only followed the calls inside finished steps, and a long loop mustn't search them all.
+        for new in suspects if any(by_label.values()) else ():
+            places = by_label.get(new.label)
+            if places and new.follows(places[0][0]):
+                pairs += [(old, new) for old in places.popleft() if new.follows(old)]
+        return pairs
+
+    def _by_place(self, calls: list[StoredCall]) -> list[list[StoredCall]]:
+        """Group the calls that have replaced each other over several deploys."""
+        groups: dict[StoredCall, list[StoredCall]] = {}
+        for each in calls:
+            groups.setdefault(self._places.get(each, each), []).append(each)
+        return [*groups.values()]
+
+    @cached_property
+    def _places(self) -> dict[StoredCall, StoredCall]:
+        """For each call in a noted pair, the first call that has stood in its place."""
+        places: dict[StoredCall, StoredCall] = {}
+        for old, new in sorted([*self._differing_pairs, *self._noted(_EQUAL)], key=lambda pair: pair[0].seq):
+            places.setdefault(new, places.setdefault(old, old))
+        return places
+
     async def note_results_in_use(self, scope: Scope) -> None:
-        """Before a new effect or a wait, store for each replaced step which of its results the run now has."""
-        state = scope.id, self._stored.asked_seq, *map(self.count_suspects, scope.chain)
+        """Before a new effect, a wait or a hold, store for each replaced step which of its results the run now has."""
+        state = scope.id, self._stored.asked_count, *map(self.count_suspects, scope.chain)
         if state == self._noted_state:  # A long loop mustn't repeat the search.
             return
         self._noted_state = state
-        found = [each for around in scope.chain if self.count_suspects(around) for each in await self.find(around)]
-        pairs = [(each.old.name, each.name, False) for each in found if not each.is_turn]
-        pairs += [(each.name, each.old.name, True) for each in self.rolled_back(scope.chain[0])]
-        for old, new, is_back in pairs:
+        found = [each for around in scope.chain if self.count_suspects(around) for each in await self._pairs(around)]
+        pairs = [(old.name, new.name, _OTHER if await self._differ(old, new) else _EQUAL, False) for old, new in found]
+        pairs += [(each.name, each.old.name, _OTHER, True) for each in self.rolled_back(scope.chain[0])]
+        for old, new, result, is_back in pairs:
             if not self._notes.get(REPLACED, key := digest_of([old, new])):
-                self._notes.add(REPLACED, key, {"stored": old, "new": new})
+                self._notes.add(REPLACED, key, {"stored": old, result: new})
             seqs = self._switches(old, new)
-            if len(seqs) % 2 != is_back and math.inf not in seqs:
+            if result == _OTHER and len(seqs) % 2 != is_back and math.inf not in seqs:
                 self._notes.replace(REPLACED, _switch_key(old, new), {"earlier": seqs})
-        if pairs and not is_dry_run():
+        if (self._withdraw_false_pairs(scope.chain[0]) or pairs) and not is_dry_run():
             await self._notes.write()
+
+    def _withdraw_false_pairs(self, root: Scope) -> bool:
+        """If the code asks for both calls of a pair, one was added or moved. Return whether there was such a pair."""
+        notes = [
+            note
+            for note in self._notes.of_kind(REPLACED)
+            if (new := note.value.get(_OTHER) or note.value.get(_EQUAL))
+            and digest_of(note.value["stored"]) in root.asked
+            and digest_of(new) in root.asked
+        ]
+        if notes:
+            self._notes.withdraw(notes)
+        return bool(notes)
 
     def _switches(self, old: str, new: str) -> list[float]:
         """Return where the run has changed to the older result, then to the newer one, and so on."""
@@ -230,24 +270,33 @@ class ReplacedSteps:
     @property
     def may_be_rolled_back(self) -> bool:
         """Whether an earlier execution has replaced a step."""
-        return bool(self._noted_pairs)
+        return bool(self._differing_pairs)
 
     def rolled_back(self, scope: Scope) -> list[Replacement]:
         """Return the noted pairs the other way round, if the code in a scope asks for the older call again."""
         found = []
-        for old, new in self._noted_pairs:
+        for old, new in self._differing_pairs:
             if old.id in scope.asked and new.id not in scope.asked:
                 *earlier, seq = self._seqs_in_use(old.name, new.name, is_back=True)
                 found.append(Replacement(new, old.name, seq, earlier=earlier))
         return found
 
     @cached_property
-    def _noted_pairs(self) -> list[tuple[StoredCall, StoredCall]]:
-        noted = (note.value for note in self._notes.of_kind(REPLACED) if "new" in note.value)
-        pairs = ((self._stored.get(each["stored"]), self._stored.get(each["new"])) for each in noted)
+    def _differing_pairs(self) -> list[tuple[StoredCall, StoredCall]]:
+        return self._noted(_OTHER)
+
+    def _noted(self, result: str) -> list[tuple[StoredCall, StoredCall]]:
+        noted = (note.value for note in self._notes.of_kind(REPLACED) if result in note.value)
+        pairs = ((self._stored.get(each["stored"]), self._stored.get(each[result])) for each in noted)
         return [(old, new) for old, new in pairs if old and new]
 
     async def passed(self, scope: Scope, label: str) -> list[StoredCall]:
+        """Return the skipped calls of a step, apart from those whose place a rollback has given to an earlier one."""
+        steps, places = await self._skipped(scope, label), self._places
+        in_use = {place: each.seq for each, place in places.items() if each.id in scope.asked} if steps else {}
+        return [each for each in steps if each.seq <= in_use.get(places.get(each, each), math.inf)]
+
+    async def _skipped(self, scope: Scope, label: str) -> list[StoredCall]:
         """Return the finished calls of a step that the code hasn't asked for, and that unchanged code wouldn't skip."""
         unasked = await self._stored.unasked(scope, label)
         steps = [each for each in unasked if self._replay.has_result(each.name) and self._is_due(each, scope)]
@@ -299,7 +348,7 @@ class ReplacedSteps:
             if oldest and oldest.seq < seq and is_of_program(scope, label):
                 got = (each for each in self._results(scope).every if stored_label(each.label) == label)
                 epoch = max((each.epoch for each in got if each.seq < seq), default=0)
-                found += [each for each in await self.passed(scope, label) if each.seq < seq and each.epoch >= epoch]
+                found += [each for each in await self._skipped(scope, label) if each.seq < seq and each.epoch >= epoch]
         return [each for each in found if not each.origin.effect]
 
     async def first_change(self, scope: Scope, held_seq: int, accepted: Container[str]) -> ChangedStep | None:
@@ -319,8 +368,8 @@ class ReplacedSteps:
         for at, new in enumerate(results):
             if new.label not in earlier:
                 passed = await self.passed(scope, new.label)
-                earlier[new.label] = deque(each for each in passed if each.seq <= held_seq)
-                if len(earlier[new.label]) != counts[new.label]:
+                earlier[new.label] = deque(passed := [each for each in passed if each.seq <= held_seq])
+                if not len(passed) == len(self._by_place(passed)) == counts[new.label]:
                     return None
             if new.is_parallel or new.name in renamed or digest_of(new.name) in accepted:
                 return None
