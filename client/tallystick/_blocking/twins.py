@@ -3955,7 +3955,8 @@ class SyncRunHandle(Generic[ResultT]):
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up, and their permits are free at
-                once. A step that is still at work can then exceed a limit, which its worker logs as a warning.
+                once. A step that is still at work can then exceed a limit, which its worker logs as a warning. A
+                descendant's question with an `id` stays open, unless that run is waiting for it or is held.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
                 loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
 

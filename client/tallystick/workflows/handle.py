@@ -18,7 +18,7 @@ from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
-from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, TallystickError, Unavailable
+from tallystick.errors import Compacted, Conflict, Denied, Invalid, Reason, Refused, TallystickError, Unavailable
 from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.identity import RESULT
@@ -165,7 +165,8 @@ class RunHandle(Generic[ResultT]):
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up, and their permits are free at
-                once. A step that is still at work can then exceed a limit, which its worker logs as a warning.
+                once. A step that is still at work can then exceed a limit, which its worker logs as a warning. A
+                descendant's question with an `id` stays open, unless that run is waiting for it or is held.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
                 loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
 
@@ -182,6 +183,9 @@ class RunHandle(Generic[ResultT]):
                 text = "cancelling all descendants works only once all nodes are upgraded to the version of this client"
                 raise Unavailable(text, reason=Reason.BEHIND)
             answer = await store.write(lambda stub: stub.CancelRun, request)
+            if force and answer.run.started_unix_ms and answer.run.status == workflow_pb2.RUN_STATUS_CANCELLED:
+                with suppress(Denied):  # The node knows the ids of the code's choice only while the run waits for them.
+                    await store.questions.withdraw(self._agent, run=steps_name(answer.run.token))
             if answer.run.status == workflow_pb2.RUN_STATUS_FAILED and not (descendants or CURRENT.get()):
                 logger.warning(
                     "run %s of agent %s has already failed, so the cancel hasn't stopped any run that it has started. "

@@ -211,14 +211,21 @@ class Hold:
                 note = self._notes.add(HELD, _KEY, {**place, "label": call.label, "has_others": has_others, **about})
                 await self._notes.write()
                 await self._ask(note, call, passed, problem, now_unix_ms)
+            questions = [self._id(note), *await self._open_questions()]
         except TallystickError as error:
             logger.warning("run %s of agent %s is left to be recovered: %s", self._stored.id, self._stored.agent, error)
             self._suspension.abandon()
         else:
             until_unix_ms = now_unix_ms + round(HOLD_S * 1000)
             self._suspension.suspend(
-                wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel, keeps_conditions=True
+                wake_unix_ms=until_unix_ms, questions=questions, knows_cancel=knows_cancel, keeps_conditions=True
             )
+
+    async def _open_questions(self) -> list[str]:
+        """A forced cancel withdraws a question with an id of the code's choice only if the run waits for it."""
+        if not self._run.asking.has_ever_had_own_ids:
+            return []
+        return [each.id async for each in self._people.open(self._stored.agent, None) if each.run == self._run.name]
 
     async def _ask(self, note: Note, call: Call, passed: Sequence[StoredCall], problem: str, now_unix_ms: int) -> None:
         namespace, agent, branch = self._run.agent
