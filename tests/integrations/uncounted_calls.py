@@ -43,6 +43,13 @@ async def ask_in_step(framework):
     await SUBAGENTS[framework][0]()
 
 
+@tallystick.step
+async def consult(framework, counted_by):
+    await SUBAGENTS[framework][0](is_durable=counted_by == "adapter")
+    if counted_by == "usage":
+        tallystick.usage(dollars=1)
+
+
 async def ask_pydantic_ai(*, is_durable=False):
     from pydantic_ai import Agent
 
@@ -52,12 +59,13 @@ async def ask_pydantic_ai(*, is_durable=False):
 
 
 async def ask_openai(*, is_durable=False):
-    from agents import Agent, Runner
+    from agents import Agent, Runner, Usage
     from agents.testing import ScriptedModel, assistant_message
 
     from tallystick.integrations.openai_agents import run_agent
 
-    bot = Agent(name="sub", model=ScriptedModel([[assistant_message("ok")]]))
+    model = ScriptedModel([[assistant_message("ok")]], default_usage=Usage(input_tokens=1, output_tokens=1))
+    bot = Agent(name="sub", model=model)
     await (run_agent if is_durable else Runner.run)(bot, "go")
 
 
@@ -147,3 +155,13 @@ class UncountedCalls:
     def test_an_agent_with_its_adapter_or_in_a_step_gets_no_warning(self, inner):
         assert not warnings_of(partial(SUBAGENTS[inner][0], is_durable=True), {})
         assert not warnings_of(lambda: asyncio.gather(ask_in_step(inner), report_cost()), {})
+
+    @pytest.mark.long(keep=2)
+    @pytest.mark.parametrize("counted_by", ["nothing", "usage", "adapter"])
+    def test_under_a_budget_a_step_gets_a_warning_if_nothing_counts_its_agent(self, inner, counted_by):
+        async def body():
+            await report_cost()
+            await consult(inner, counted_by)
+
+        warnings = warnings_of(body, {"input_tokens": 1000})
+        assert any("consult has called a model" in each for each in warnings) == (counted_by == "nothing")

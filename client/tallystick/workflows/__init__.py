@@ -23,6 +23,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     overwrites.py        notices when a run overwrites what it hasn't read
     unrecorded_writes.py warns when a replay may repeat a write that 0.3.0 didn't record
     retry.py             stores with a run's error what its retry has to repeat
+    uncounted_calls.py   warns when a budget or limit misses the calls of a framework's model
     restores.py          warns when a run from a backup reaches a new effect
     failed_children.py   retries the children whose errors had ended the run
     step_output.py       withdraws the text of attempts that have failed

@@ -12,6 +12,7 @@ from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.identity import LIMIT, WAITS
 from tallystick.runs.lanes import count_call
 from tallystick.runs.notes import Note
@@ -43,6 +44,7 @@ from tallystick.workflows.skipped_cleanups import SkippedCleanups
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
+from tallystick.workflows.uncounted_calls import counts_models, watching_calls
 from tallystick.workflows.unrecorded_writes import UnrecordedWrites
 from tallystick.workflows.values import Cancelled, Suspended
 
@@ -160,11 +162,14 @@ class WorkflowControl:
         self._output.begin_attempt(scope, int(call.found is not None))
         is_parallel = asyncio.current_task() is not self._code.main  # `Code` guards the function's own task.
         is_cleanup = self._cancellation.is_delivered or is_in_loser(scope)
+        is_outermost = not (call.caller.scope.inside or FRAMEWORK_LOOPS.get())  # Other steps are already watched.
+        has_budget = is_outermost and counts_models(self._stored.budgeted) and is_of_program(scope, call.label)
         try:
             with (
                 self._suspension.in_step(scope, is_thread=call.caller.is_thread),
                 self.in_users_code(),
                 exit_as_error(call.label) if is_parallel else nullcontext(),
+                watching_calls(scope, f"step {call.label}", has_budget=has_budget),
             ):
                 result = await function()
         except Exception as error:

@@ -12,13 +12,13 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops.options import LoopOptions
-from tallystick.integrations._loops.uncounted_calls import has_model_budget
 from tallystick.runs.current import CURRENT
 from tallystick.runs.log import BEGIN_AFTER_S
 from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import Execution, execution_of
+from tallystick.workflows.uncounted_calls import counts_models
 
 _UNCOUNTED: Final = (
     "a model call was cut off before its cost was known, so the budget hasn't counted it. The provider may still "
@@ -143,3 +143,9 @@ def _open_key(scope: Scope) -> str:
 
 def _counted_key(step_id: str, attempt: int) -> str:
     return digest_of(["counted attempt", step_id, attempt])
+
+
+def has_model_budget(scope: Scope) -> bool:
+    """Return whether a budget counts the dollars or the tokens of the model calls in a scope."""
+    execution = execution_of(scope.run.payer or scope)
+    return bool(execution and counts_models(execution.budgeted))

@@ -29,7 +29,7 @@ from tallystick.integrations._loops.changes import (
     check_before_approval,
     check_replaced_steps,
 )
-from tallystick.integrations._loops.cut_calls import warn_of_lost_calls
+from tallystick.integrations._loops.cut_calls import has_model_budget, warn_of_lost_calls
 from tallystick.integrations._loops.ends import (
     LoopEnd,
     ending_in_order,
@@ -52,7 +52,6 @@ from tallystick.integrations._loops.remembered_end import RememberedEnd
 from tallystick.integrations._loops.reruns import Reruns
 from tallystick.integrations._loops.series import Series
 from tallystick.integrations._loops.tool_portal import ToolPortal
-from tallystick.integrations._loops.uncounted_calls import note_durable_loop, watching_calls
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
@@ -72,6 +71,7 @@ from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import execution_of
+from tallystick.workflows.uncounted_calls import note_durable_loop, watching_calls
 
 T = TypeVar("T")
 
@@ -242,7 +242,8 @@ class Loop:
                 work = partial(call_checked, _scope(), label, body, check_rerun)
             execution = execution_of(outer)
             has_limit = bool(self.options and self.options.model.limit)
-            watching = watching_calls(outer, label, has_limit=has_limit) if is_tool else nullcontext()
+            has_budget = is_tool and has_model_budget(outer)
+            watching = watching_calls(outer, label, has_budget=has_budget, has_limit=is_tool and has_limit)
             with execution.waits.cuts.following(_scope()) if execution else nullcontext(), watching:
                 if on_outcome and is_blocking:
                     work = partial(call_blocking, _scope(), label, work, on_late=on_outcome, cut=cut, end=end)

@@ -34,6 +34,7 @@ from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid, QuotaExceeded, TallystickError
 from tallystick.integrations._loops.cut_calls import (
     PartialUsage,
+    has_model_budget,
     note_ended_call,
     note_open_call,
     write_notes_soon,
@@ -44,7 +45,6 @@ from tallystick.integrations._loops.late_results import keep_worker, warn_of_lat
 from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error, was_asked_too_late
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
-from tallystick.integrations._loops.uncounted_calls import has_model_budget, watching_calls
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import (
     prepare_next_attempt,
@@ -90,6 +90,7 @@ from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows import cancellation
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
+from tallystick.workflows.uncounted_calls import watching_calls
 from tallystick.workflows.values import Cancelled, Suspended
 
 _THREAD_WAITS_S: Final = 1.0
@@ -184,11 +185,12 @@ class GraphTasks(BaseCallbackHandler):
         _RUNNING.set(self)
         _FAILING.set(self._failing)
         scope, has_limit = self._root.scope, bool(self._options.model.limit)
-        threads = watching_threads() if has_limit or has_model_budget(scope) else nullcontext()
+        has_budget = has_model_budget(scope)
+        threads = watching_threads() if has_limit or has_budget else nullcontext()
         try:
             with CURRENT.narrowed_by(self._scope_of_code), self.permits.running() if self.permits else nullcontext():
                 async with self._timeouts.invocation:
-                    with watching_calls(scope, "a graph", has_limit=has_limit), threads:
+                    with watching_calls(scope, "a graph", has_budget=has_budget, has_limit=has_limit), threads:
                         yield
         except asyncio.CancelledError:
             self._was_cut = not self._execution.suspension.over.done()

@@ -58,6 +58,7 @@ from tallystick._model.outline import outline
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
+from tallystick.integrations._loops.cut_calls import has_model_budget
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
@@ -69,7 +70,6 @@ from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
-from tallystick.integrations._loops.uncounted_calls import watching_calls
 from tallystick.integrations.pydantic_ai._checks import (
     has_hooks_around_model,
     has_model_hooks,
@@ -94,6 +94,7 @@ from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope
 from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.execution import Execution, execution_of
+from tallystick.workflows.uncounted_calls import watching_calls
 from tallystick.workflows.values import Suspended
 
 _KEY: Final = "tallystick_key"
@@ -345,7 +346,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             running.has_wrapped_node = True
             if running.loop.scope and not Agent.is_user_prompt_node(node):  # That node would report the agent itself.
                 caller = f"a hook or validator of agent {self.name!r}"
-                watching = watching_calls(running.loop.scope, caller, has_limit=False)
+                watching = watching_calls(running.loop.scope, caller, has_budget=has_model_budget(running.loop.scope))
         with watching:
             after = await super().wrap_node_run(ctx, node=node, handler=handler)
         if running and running.is_run_stream and Agent.is_end_node(after):  # The caller gets the messages early.

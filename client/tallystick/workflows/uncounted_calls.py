@@ -1,9 +1,9 @@
-"""Warn if a tool, hook or graph runs an agent without its adapter, so that a budget or limit misses its calls."""
+"""Warn if a step, tool, hook or graph runs an agent without its adapter, so that a budget or limit misses its calls."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -15,7 +15,6 @@ from tallystick.runs.current import FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
 from tallystick.workflows.direct_model_calls import PYDANTIC_AI, REMEDIES, reporting_models
-from tallystick.workflows.execution import execution_of
 
 _FIGURES: Final = frozenset(("dollars", "input_tokens", "output_tokens", "total_tokens"))
 _WATCH: Final[ContextVar[_Watch | None]] = ContextVar("tallystick_uncounted_calls", default=None)
@@ -34,9 +33,8 @@ class _Watch:
 
 
 @contextmanager
-def watching_calls(scope: Scope, label: str, *, has_limit: bool) -> Iterator[None]:
+def watching_calls(scope: Scope, label: str, *, has_budget: bool, has_limit: bool = False) -> Iterator[None]:
     """Warn if the block succeeds after such calls, unless it reports usage or, without a budget, takes a permit."""
-    has_budget = has_model_budget(scope)
     if not (has_budget or has_limit):
         yield
         return
@@ -60,10 +58,9 @@ def watching_calls(scope: Scope, label: str, *, has_limit: bool) -> Iterator[Non
             scope.run.replay.notes.add_warning(digest_of(["uncounted", label, name]), warning)
 
 
-def has_model_budget(scope: Scope) -> bool:
-    """Return whether a budget counts the dollars or the tokens of the model calls in a scope."""
-    execution = execution_of(scope.run.payer or scope)
-    return bool(execution and _FIGURES.intersection(execution.budgeted))
+def counts_models(budgeted: Iterable[str]) -> bool:
+    """Return whether a budget for these figures counts the dollars or the tokens of model calls."""
+    return not _FIGURES.isdisjoint(budgeted)
 
 
 def note_durable_loop() -> None:
