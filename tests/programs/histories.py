@@ -210,9 +210,10 @@ class _Histories:
                 _, error = await self._start(lambda calls: execute(self._program, calls, Place()), lambda _: False)
                 if error is None:
                     break
-                outcome = f"{outcome_of(error)} {error}"
-                if isinstance(error, OwnError):  # One handler raises it for any failure of its block.
-                    outcome += f" for {error.__context__}"
+                outcome, cause = f"{outcome_of(error)} {error}", error
+                while isinstance(cause, OwnError):  # One handler raises it for any failure of its block.
+                    cause = cause.__context__
+                    outcome += f" for {cause}"
                 self._world.lines.append(f"RAISED {outcome}")
                 if not isinstance(error, FAILURES) or outcome in raised:
                     raise Broken(f"recovery: the services work, but the run raised {error!r}")
