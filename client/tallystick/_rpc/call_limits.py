@@ -20,6 +20,8 @@ STREAMS_WOKEN: Final = 32
 """Waits that continue in one pass of the event loop."""
 IDLE_S: Final = 10.0
 """Time after which a stream without calls is closed, since a node serves a limited number of streams."""
+END_S: Final = 0.2
+"""How long closing an idle stream waits for the node to end it, before it is cancelled."""
 CLOSE_S: Final = 1.0
 """How long closing a stream waits for gRPC to confirm that it is cancelled."""
 UNSUPPORTED_S: Final = 60.0

@@ -276,17 +276,22 @@ class _CallStream:
         return self._exchange
 
     async def close(self) -> None:
-        """Cancel the calls and the stream."""
-        self.is_closing = True
-        if self._frames is not None:
-            self._frames.exchange.cancel()
-        self._exchange.cancel()
-        self._stream.cancel()
-        tasks = [task for task in (self._writing, self._reading, self._opening) if task is not None]
+        """Cancel the calls, and end the stream.
+
+        gRPC reports the end from a thread, and logs an error if this event loop has closed by then. Only the node's
+        own end of the stream can be awaited in full, so an idle stream first gets a moment for that.
+        """
+        is_idle = not any(exchange.waiting for exchange in self.exchanges())
+        for exchange in self.exchanges():
+            exchange.cancel()
+        self.end()
         try:
-            # gRPC ends the pending read from a thread, and logs an error if this event loop has closed by then.
+            if is_idle:
+                await asyncio.wait((self._reading,), timeout=limits.END_S)
+            self._stream.cancel()
             await asyncio.wait((self._reading,), timeout=limits.CLOSE_S)
         finally:
+            tasks = [task for task in (self._writing, self._reading, self._opening) if task is not None]
             for task in tasks:
                 task.cancel()
         await asyncio.wait(tasks)

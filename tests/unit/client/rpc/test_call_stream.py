@@ -57,6 +57,16 @@ async def test_closing_lets_grpc_end_its_read_while_the_event_loop_runs(serving,
             await waiting
 
 
+async def test_closing_an_idle_stream_waits_for_its_status(serving, monkeypatch) -> None:
+    """After a cancel, gRPC may report the status when the event loop has closed, and then logs an error."""
+    monkeypatch.setattr(call_limits, "END_S", TIMEOUT_S)
+    async with serving() as it:
+        await it.call(b"x", timeout=TIMEOUT_S)
+        stream = it.channel._stream._stream
+        await it.channel.close()
+        assert await stream.code() is grpc.StatusCode.OK
+
+
 async def test_a_large_answer_comes_in_parts_between_the_others(serving) -> None:
     async with serving() as it:
         large = asyncio.ensure_future(it.call(b"large", timeout=TIMEOUT_S))
