@@ -163,6 +163,15 @@ class Cancellation:
                 "cancel at its next call, so use agent.sleep for timers, and put slow work into steps"
             )
 
+    def in_place_of_result(self) -> Cancelled:
+        """Return the cancel for a run whose function has returned a result that must not reach its parent."""
+        self.is_delivered = True
+        self._notes.warn(
+            f"a run of workflow {self._stored.workflow} was cancelled or timed out after its function had returned a "
+            "result that a changed step had put in doubt, so no cleanup has run. Check the effects that it has made"
+        )
+        return Cancelled()
+
     # The calls of the code
 
     def call_begins(self, call: Call) -> None:

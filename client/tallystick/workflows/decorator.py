@@ -280,10 +280,10 @@ def workflow(
             get only a warning even then, so give the steps of a cleanup `identified_by`. A strict run is also held if
             a changed step returns another result than the one that a person has approved, or that a child or a team
             may have worked on while the run waited with `wait_for` or for a result. After other waits, it may only get
-            a warning. So it does if no effect of its own follows. Its parent then gets no warning, so give such a step
-            `identified_by` if the parent acts on the run's result. A strict run also only gets a warning if an adapter
-            has asked for the approval, and the changed result isn't part of the agent's prompt or context. A message
-            doesn't count as an approval, so use `ask` for those.
+            a warning. So it does if no effect follows, but a child's result counts as an effect, since its parent acts
+            on it. A strict run also only gets a warning if an adapter has asked for the approval, and the changed
+            result isn't part of the agent's prompt or context. A message doesn't count as an approval, so use `ask`
+            for those.
         budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
             descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
             An open run that began without a budget gets this one when a worker that could execute it takes the run or

@@ -448,10 +448,22 @@ class Execution:
             await asyncio.wait([code], timeout=0 if is_in_step else _UNWIND_S)
             raise Suspended
         await self.suspension.check_not_held(scope)
+        has_returned = not code.cancelled() and code.exception() is None
+        if has_returned and code.result() is not None and self._stored.has_run_before and self._stored.parent.id:
+            await self._check_result_for_parent(scope)
         await self._hold.end_earlier()
-        self.control.ending.begin(has_returned=not code.cancelled() and code.exception() is None)
+        self.control.ending.begin(has_returned=has_returned)
         with self.control.in_users_code(), Unfreezing():
             return code.result()
+
+    async def _check_result_for_parent(self, scope: Scope) -> None:
+        with self.suspension.calling(scope):
+            if self.cancellation.is_delivered or not (found := await self._replay.outdated.result_problem(scope)):
+                return
+            if self.cancellation.is_wanted:
+                await self._hold.end_earlier()
+                raise self.cancellation.in_place_of_result()
+            await self._replay.outdated.hold_result(scope, *found)
 
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
         record_end(scope, error)

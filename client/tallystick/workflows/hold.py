@@ -326,7 +326,7 @@ class Hold:
             problem += ". Another task waits at agent.limit. If the stored call belongs to that task, don't keep it"
         return (
             f"in its replay {problem}. Deploy the earlier code again, or use the stored call with `{command} {keep}`. "
-            "With `repeat` in place of `keep`, the new call is made too. Choose that if the deploy has added it"
+            "With `repeat` in place of `keep`, the new call is made too. Choose that if the deploy adds a call"
         )
 
     def _needs_name(self, passed: Sequence[StoredCall]) -> bool:

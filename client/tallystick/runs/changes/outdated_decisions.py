@@ -4,7 +4,8 @@ What happened between a replaced step and its replacement rests on the earlier r
 draft, or the run has paid a refund and now chooses a voucher. A child or a team may have worked on that result too,
 or the run may have chosen to do nothing and begun to wait. A strict run is held in these cases, and also if its code
 skips a question that has got a no. If a step was only added or removed, or the reply was a message or a text, nothing
-shows that an approval is at stake, so the run gets a warning.
+shows that an approval is at stake, so the run gets a warning. A child's result counts as an effect, since its parent
+acts on it and sees none of its warnings.
 
 A step, a tool or a graph's node that runs again is checked for the steps that it calls itself.
 """
@@ -18,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import ADDRESSED, OF_ADAPTERS, is_of_program, is_unmarked_effect
 from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
@@ -26,11 +28,10 @@ from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
 from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT, Note
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 
 if TYPE_CHECKING:
-    from tallystick.runs.call import Call
     from tallystick.runs.replay import Control, Replay
 
 SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
@@ -39,6 +40,7 @@ ACTS_ON_OTHERS: Final = frozenset({CLAIM_LABEL, "claim.finish", "run.cancel", "r
 """These calls do no harm if they are repeated, so they aren't effects. But a changed step may pick another target."""
 
 _OVERTURNS: Final = "before a wait that the run had already reached, so it may act on a matter that was settled"
+_RESULT_KEY: Final = digest_of(["result for parent"])
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
 
@@ -418,6 +420,23 @@ class OutdatedDecisions:
         """Return those of them that no decision or warning has been about."""
         return self._not_accepted(await self._skipped.declined(root, with_tools=True, is_end=is_end))
 
+    async def result_problem(self, root: Scope) -> tuple[StoredCall, str] | None:
+        """Return an effect that the run's result may contradict, and why, if a new effect would be held for it."""
+        if not (self._replay.divergence.is_strict and self._steps.count_suspects(root)):
+            return None
+        used = await self._contradicted_at_end(root, has_result=True)
+        doubted = {*await self._delegated(root), *await self._reused_in(await self._unreported(root))}
+        if (effect := next((each for each in used if each in doubted), None)) is None:
+            return None
+        change = f"{await self._change_in(root)} since its call of {effect.label}"
+        return effect, f"{change}, so the result for its parent may contradict that call"
+
+    async def hold_result(self, root: Scope, effect: StoredCall, problem: str) -> None:
+        """Hold a child before its parent gets its result, unless a person has allowed that."""
+        call = Call(Caller(root, is_thread=False, handling=None), RESULT, "", name=_RESULT_KEY, key=_RESULT_KEY)
+        if decision := await self._decide(call, replace(effect, can_be_kept=False), problem):
+            await self._accept(root, [decision.hold])
+
     async def check_end(self, root: Scope, *, has_result: bool) -> None:
         """Warn if the run's function has skipped one of those questions, or if its result may contradict an effect."""
         if await self.declined_so_far(root, is_end=True):
@@ -523,11 +542,13 @@ class OutdatedDecisions:
         return [each for each in await self._undecided(root) if each.seq > noted_seq and not each.is_turn]
 
     async def _stop_after_change(self, call: Call, scope: Scope, stored: StoredCall, how: str) -> None:
+        problem = f"{await self._change_in(scope)}, and it now calls {call.label} {how}"
+        await self._stop(call, stored, problem, [digest_of(each.name) for each in await self._undecided(scope)])
+
+    async def _change_in(self, scope: Scope) -> str:
         found = await self._undecided(scope)
         changed = ", ".join(sorted({each.old.label for each in found}))
-        ending = _ending(has_failed=all(each.has_failed for each in found))
-        problem = f"a changed call of {changed} has {ending}, and it now calls {call.label} {how}"
-        await self._stop(call, stored, problem, [digest_of(each.name) for each in found])
+        return f"a changed call of {changed} has {_ending(has_failed=all(each.has_failed for each in found))}"
 
     async def _stop(self, call: Call, stored: StoredCall, problem: str, ids: list[str]) -> None:
         """Hold the run or warn. Afterwards, the calls with these ids count as accepted."""
@@ -551,10 +572,10 @@ class OutdatedDecisions:
     def _accepted(self) -> set[str]:
         return {each for note in self._notes.of_kind(REPLACED) for each in note.value.get("accepted", ())}
 
-    async def _accept(self, scope: Scope) -> None:
+    async def _accept(self, scope: Scope, holds: Sequence[Note] = ()) -> None:
         """Note that a decision or a warning covers the steps that have been replaced so far."""
         if ids := [digest_of(each.name) for each in await self._undecided(scope)]:
-            self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids})
+            self._notes.replace(REPLACED, digest_of([*ids]), {"accepted": ids}, holds)
 
     # Answers
 
