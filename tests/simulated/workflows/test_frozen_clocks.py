@@ -55,7 +55,8 @@ async def freeze(cluster, node_id):
         for _ in range(2):
             await client.agent("other").get_state()
         cluster.pause(node_id)
-    await asyncio.sleep(FROZEN_S)
+        ends_s = now_s() + FROZEN_S  # Closing the client takes a part of that time.
+    await asyncio.sleep(ends_s - now_s())
 
 
 async def replace_leader(cluster, client, leader):
