@@ -66,9 +66,10 @@ def turn_warnings(values: Iterable[Mapping[str, Any]]) -> list[str]:
         if "turn" in each:
             turns.setdefault((each["turn"], each["who"]), set()).add(each["tool"])
     return [
-        f"{who} stopped after it had asked for {', '.join(sorted(tools))}. Such a call may have taken effect, "
-        "but no later turn gets its result, so a model may ask again. If the run has failed, remove the cause and "
-        "retry it, which repeats the calls that were unfinished, or in a graph their whole tasks. To protect later "
-        "runs, give the effect a step with once_per. That changes its effect_key, so deploy it after the retry"
+        f"{who} stopped after it had asked for {', '.join(sorted(tools))}. No later turn gets the results of "
+        "such calls, even if they have finished, so a model may ask again. That does no harm if a tool only reads. "
+        "Otherwise, check its effect, and protect later runs by making it in a step with once_per. If the run has "
+        "failed, first remove the cause and retry it, since once_per changes the effect_key. A retry repeats the "
+        "calls that were unfinished, or in a graph their whole tasks"
         for (_, who), tools in turns.items()
     ]

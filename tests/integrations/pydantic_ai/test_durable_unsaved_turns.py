@@ -93,7 +93,7 @@ def test_a_turn_is_saved_if_its_own_block_catches_the_outage_of_all_its_models(c
         return await saved_texts(store)
 
     assert (execute(body), PROGRAM["warnings"]) == (["fail", "booked 2"], ())
-    assert "no later turn gets its result" not in caplog.text
+    assert "No later turn gets the results" not in caplog.text
 
 
 @tallystick.workflow
