@@ -150,14 +150,15 @@ async def call_with_answers(step: Scope, label: str, function: Callable[[], Awai
                 due.append(note)
     problem = f"step {label} no longer reaches the question at which it has waited, so it could ignore a no"
 
-    def check(notes: list[Note], *, may_refuse: bool = True, may_warn: bool = True) -> None:
+    def check(notes: list[Note], *, may_refuse: bool = True, may_warn: bool = True, has_ended: bool = False) -> None:
         nonlocal is_refused
         held = (each for each in notes if replay.notes.get(ASKED, each.key))
         needed = (each for each in held if not replay.origins.is_done_since(each.value.get("items", ()), each.seq))
         skipped = [each for each in needed if each.value["next"][step.id] not in step.asked]
         is_refused |= bool(skipped) and may_refuse and replay.divergence.is_strict
         if is_refused:  # This lasts, since the step may catch the error.
-            raise Invalid(f"{problem}. Deploy the earlier code and retry the run, or start a new run")
+            ran = " The step has run to its end, so first check what it has done." if has_ended else ""
+            raise Invalid(f"{problem}.{ran} Deploy the earlier code and retry the run, or start a new run")
         if skipped and may_warn:
             warning = f"{problem}. Check the effects of agent {step.run.agent[1]}"
             replay.notes.warn(warning, skipped[0].key)
@@ -173,5 +174,6 @@ async def call_with_answers(step: Scope, label: str, function: Callable[[], Awai
 
     step.on_call = on_call
     result = await function()
-    check(due, may_refuse=not (step.effect_key or step.has_read_key))  # The result of an effect must be stored.
+    # The result of an effect must be stored.
+    check(due, may_refuse=not (step.effect_key or step.has_read_key), has_ended=True)
     return result
