@@ -3,9 +3,9 @@
 What happened between a replaced step and its replacement rests on the earlier result: a person has approved another
 draft, or the run has paid a refund and now chooses a voucher. A child or a team may have worked on that result too,
 or the run may have chosen to do nothing and begun to wait. A strict run is held in these cases, and also if its code
-skips a question that has got a no. If a step was only added or removed, or the reply was a message or a text, nothing
-shows that an approval is at stake, so the run gets a warning. A child's result counts as an effect, since its parent
-acts on it and sees none of its warnings.
+skips a question that has got a no. If a step was only added or removed, or the reply was a message, a text or
+something that the run has polled for, nothing shows that an approval is at stake, so the run gets a warning. A child's
+result counts as an effect, since its parent acts on it and sees none of its warnings.
 
 A step, a tool or a graph's node that runs again is checked for the steps that it calls itself.
 """
@@ -25,7 +25,18 @@ from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.lost_questions import SkippedQuestions
 from tallystick.runs.changes.moved_effects import MovedEffects
 from tallystick.runs.changes.replaced_steps import ChangedStep, Replacement
-from tallystick.runs.identity import ASK, EDIT_CONTEXT, RECEIVE, RESULT, RESULTS, WAIT_FOR, function_in, stored_label
+from tallystick.runs.identity import (
+    ASK,
+    EDIT_CONTEXT,
+    READS,
+    RECEIVE,
+    RESULT,
+    RESULTS,
+    SLEEP,
+    WAIT_FOR,
+    function_in,
+    stored_label,
+)
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, REPLACED, WAIT, Note
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -65,6 +76,10 @@ class OutdatedDecisions:
         """The workflow's own code has emitted a value after a step that may have been replaced."""
         self._effects_at_cleanup = 0
         self._has_message = self._has_awaited_others = False
+        self._sleep_seq = 0
+        """Where an earlier execution began the last stored sleep that the code has passed since then."""
+        self._polls: dict[str, int] = {}
+        """By the label of a read or a repeated step, the first such sleep that it has followed."""
         self._asked_seqs: set[int] = set()
         """Where earlier executions asked the questions that have ended without an approval."""
         self._results_at_answer: dict[str, int] = {}
@@ -95,10 +110,20 @@ class OutdatedDecisions:
         if has_suspects:
             self._has_message |= call.label in (RECEIVE, WAIT_FOR)
             self._has_awaited_others |= call.label in _AWAITS_OTHERS
-            if self._has_suspect_output and not effect:
-                note = self._notes.get(WAIT, call.key) or self._notes.get(BEGUN, _sleep_key(call.name))
-                if begun := note or self._stored.get(call.name):
-                    self._seqs_after_output.append(begun.seq)
+            if self._has_suspect_output and not effect and (seq := self._begun_seq(call)):
+                self._seqs_after_output.append(seq)
+            if call.label == SLEEP:
+                self._sleep_seq = self._begun_seq(call) or self._sleep_seq
+            elif self._sleep_seq and self._may_poll(call):
+                self._polls.setdefault(call.label, self._sleep_seq)
+
+    def _begun_seq(self, call: Call) -> int:
+        note = self._notes.get(WAIT, call.key) or self._notes.get(BEGUN, _sleep_key(call.name))
+        return begun.seq if (begun := note or self._stored.get(call.name)) else 0
+
+    def _may_poll(self, call: Call) -> bool:
+        is_repeated_step = call.count > 1 and is_of_program(call.caller.scope, call.label)
+        return call.label in READS or (is_repeated_step and not self._replay.is_effect(call))
 
     def code_emits(self, root: Scope) -> None:
         """Record that the workflow's own code emits a value. Any thread may call this."""
@@ -255,8 +280,18 @@ class OutdatedDecisions:
             self._warn(
                 "before a message or answer that may be about the earlier one", "Check whether that was an approval"
             )
+        elif await self._after_other_tasks(partial(self._before_polls, root)):
+            self._warn(
+                "since this run began to poll for something that may be about the earlier one",
+                "Check whether that was an approval, and use agent.ask for those",
+            )
         elif await self._after_other_tasks(partial(self._after_earlier_output, root)):
             self._warn("since this run has emitted output", "Check whether its readers rely on the earlier one")
+        elif steps := await self._after_other_tasks(partial(self._unmarked_effects, root)):
+            self._warn(
+                f"since this run's call of {steps[0].label}, which may have shown the earlier one to a person",
+                "If that step acts, give it the parameter effect_key, so that a strict run is held",
+            )
         self._checked[_kind_of(call)] = state
 
     async def _reused_in(self, replacements: list[Replacement]) -> list[StoredCall]:
@@ -473,12 +508,27 @@ class OutdatedDecisions:
 
     def _state(self, root: Scope) -> tuple[int, ...]:
         replies = self._has_message, self._has_awaited_others, len(self._asked_seqs), bool(self._seqs_after_output)
-        return self._stored.asked_seq, self._steps.count_suspects(root), *replies
+        return self._stored.asked_seq, self._steps.count_suspects(root), len(self._polls), *replies
 
     async def _before_replies(self, root: Scope) -> list[StoredCall]:
         """Return the replaced steps that a message or another reply has followed, which may have meant yes."""
         steps = await self._unreported(root)
         return [each.old for each in steps if self._has_message or any(map(each.surrounds, self._asked_seqs))]
+
+    async def _before_polls(self, root: Scope) -> list[StoredCall]:
+        """Return the replaced steps with whose results the run has slept, if it has then looked for news."""
+        steps = await self._unreported(root) if self._polls else []
+        polls = [seq for label, seq in self._polls.items() if all(each.old.label != label for each in steps)]
+        return [each.old for each in steps if any(map(each.surrounds, polls))]
+
+    async def _unmarked_effects(self, root: Scope) -> list[StoredCall]:
+        """Return the passed steps after a replaced one that have returned nothing, and so must have acted."""
+        if not (steps := await self._unreported(root)):
+            return []
+        passed = _between(steps, await self._replay.divergence.candidates.unasked(root))
+        last = {each.label: each for each in passed if is_of_program(root, each.label) and not each.origin.effect}
+        found = {each: await self._replay.log.find(each.name) for each in last.values()}
+        return [each for each, step in found.items() if step and step.is_completed and step.result is None]
 
     async def _after_earlier_output(self, root: Scope) -> list[StoredCall]:
         steps = await self._unreported(root) if self._seqs_after_output else []
