@@ -627,14 +627,18 @@ async def test_a_renamed_effect_is_held(cluster, client, options):
 
 
 @simulated()
-async def test_another_effect_may_be_added_before_a_stored_one(cluster, client):
+async def test_repeat_adds_another_effect_before_a_stored_one(cluster, client):
     async def body(agent):
         if code.prompt == "new":
             await paying(name="added")(7, "")
         await pay(7, "")
 
-    await finished(client, await before_deploy(client, body))
-    assert len(bank) == 2
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)  # The new effect might replace the stored one.
+        await run.resolve("repeat")
+        await run.result(timeout_s=60)
+    assert (len(bank), (await run.info()).warnings) == (2, ())
 
 
 @simulated()

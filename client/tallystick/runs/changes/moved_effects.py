@@ -1,7 +1,8 @@
 """Find a stored effect that changed code may be making again in another form, as in a child run or an agent's tool.
 
 Steps, writes, children and turns don't find each other's stored calls. So a new effect counts as a possible repeat if
-the run had made an effect of another of these forms at the same place.
+the run had made an effect of another of these forms at the same place. So does a step at the place of another step,
+as when a deploy changes the provider of a payment.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from tallystick.runs.changes.candidates import OF_ADAPTERS, is_of_program
-from tallystick.runs.identity import CHILD, WAITS, function_in
+from tallystick.runs.identity import CHILD, WAITS, function_in, stored_label
 from tallystick.runs.scope import Scope
 from tallystick.runs.stored_calls import StoredCall
 
@@ -26,7 +27,7 @@ class MovedEffects:
         self._is_past_effects = False
 
     async def replaced_by(self, call: Call) -> list[StoredCall]:
-        """Return the stored effect at the place of a new one if it has another form, or an empty list."""
+        """Return the stored effect at the place of a new one if it has another form or step, or an empty list."""
         replay, root = self._replay, call.caller.scope.chain[0]
         may_hold = replay.control and replay.divergence.is_strict and not replay.before_cancel
         if not may_hold:
@@ -40,9 +41,11 @@ class MovedEffects:
         self._is_past_effects = not effects
         forms = [_form(root, function_in(each.inside)) for each in call.caller.scope.chain[1:]]
         form = "turn" if "turn" in forms else _form(root, call.label)
+        is_own_step = form == "step" and not call.caller.scope.inside
         for each in sorted(ahead, key=lambda each: each.seq):
             if each in effects:
-                return [] if _form(root, each.label) == form else [each]
+                is_other = each.label != stored_label(call.label) if is_own_step else _form(root, each.label) != form
+                return [each] if is_other else []
             # A turn begins with calls that are no effects, and a child may have taken over several steps.
             if each.label in WAITS or not (form == "child" or _form(root, each.label) == "turn"):
                 break
