@@ -210,6 +210,11 @@ class Notes:
                 for note in due:
                     await self._write(note)
 
+    async def write_only(self, note: Note) -> None:
+        """Store one note, and none of those that interrupted code has left unwritten."""
+        async with self._writing:
+            await self._write(note)
+
     async def forget(self, notes: Iterable[Note]) -> None:
         """Withdraw notes, all in one entry."""
         if (withdrawal := self.withdraw(notes)) is not None:

@@ -152,6 +152,9 @@ class Control(Protocol):
     def calling(self, scope: Scope) -> AbstractAsyncContextManager[None]:
         """Count work that doesn't take this path as a call, and refuse it if the run is suspended or held."""
 
+    def may_miss_unnoted_wait(self) -> bool:
+        """Return whether the code has yet to come to a wait in which a worker of 0.3.0 may have left the run."""
+
     async def wait_ahead(self) -> StoredCall | Note | None:
         """Return the run's last wait, or the note of its suspension, if the code has yet to come back to it."""
 

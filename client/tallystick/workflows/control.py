@@ -259,6 +259,9 @@ class WorkflowControl:
     async def wait_ahead(self) -> StoredCall | Note | None:
         return await self._cancellation.progress.wait_ahead()
 
+    def may_miss_unnoted_wait(self) -> bool:
+        return not self._stored.recoveries and self._cancellation.progress.may_miss_unnoted_wait()
+
     def replays_cancel(self, label: str) -> bool:
         return self._cancellation.is_delivered or label in WAITS or label in self._cancellation.own_errors
 

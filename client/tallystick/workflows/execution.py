@@ -75,6 +75,9 @@ if TYPE_CHECKING:
 WAITING_S: Final = 2.0
 """How long a run may do nothing but wait before it gives up its worker."""
 
+_NOTE_STOP_S: Final = 1.0
+"""How long a stopping worker tries to note that it interrupts a run. Without the note, a deploy may hold that run."""
+
 _UNWIND_S: Final = 5.0
 """How long the code may take to end after `Suspended`, before its task is cancelled."""
 
@@ -252,6 +255,12 @@ class Execution:
     def abandon(self) -> None:
         """Stop the code. The run is recovered once its lease has ended."""
         self.suspension.abandon()
+
+    async def note_stop(self) -> None:
+        """Call this before `stop`, after which the execution can store nothing."""
+        if not (self._calls.closed or self.suspension.over.done()):
+            with suppress(TallystickError, TimeoutError):
+                await asyncio.wait_for(self.cancellation.progress.note_stop(), _NOTE_STOP_S)
 
     def stop(self) -> None:
         """Interrupt the code, because its worker stops in the orderly way."""

@@ -135,6 +135,26 @@ class Progress:
         is_unasked = ended in await stored.unasked(self._scope, ended.label)
         return ended if is_unasked and not await stored.inside_asked_steps([ended], self._scope) else None
 
+    def may_miss_unnoted_wait(self) -> bool:
+        """Return whether the code has yet to come to a wait in which 0.3.0 may have suspended the run.
+
+        That version stored no note. But a run that has left its worker with all calls finished was usually waiting.
+        """
+        stored = self._replay.stored
+        if self._retries or self._has_ended_new_wait or any(each.label in EVENT_WAITS for each in self.open.values()):
+            return False
+        calls = (*stored.by_name.values(), *stored.lasting.values())
+        return not self._has_note() and all(each.step.ended_seq for each in calls if each.step)
+
+    async def note_stop(self) -> None:
+        """Record that a stopping worker has interrupted the run, so that it isn't taken for one that was waiting."""
+        if self._has_step and not self._has_note():
+            notes = self._replay.notes
+            await notes.write_only(notes.add(BEGUN, self._key_without_effect, {"waits": []}))
+
+    def _has_note(self) -> bool:
+        return any(self._replay.notes.get(BEGUN, key) for key in (self._key, self._key_without_effect))
+
     def _suspension_ahead(self, ended_seq: int) -> Note | None:
         """Do the same for the waits in which the run was suspended. Its last stored wait has ended at `ended_seq`."""
         notes = self._replay.notes

@@ -350,6 +350,7 @@ class Worker:
             execution.hand_back()
         if self._executions and not self._calls.closed:
             await asyncio.wait(self._executions, timeout=None if math.isinf(self._grace_s) else self._grace_s)
+        await asyncio.gather(*(execution.note_stop() for execution in self._executions.values()))
         for execution in self._executions.values():
             execution.stop()
         if self._executions:

@@ -20,7 +20,7 @@ async def child(agent, effect):
     draft = await write(prompt())
     if effect == "edit":
         await agent.edit_context("plan", lambda plan: plan.list("drafts").append(draft), key="draft")
-    elif effect == "step":
+    elif effect == "step" or (effect == "skipped step" and draft == "old"):
         await send(draft)
     try:
         await agent.receive()
@@ -48,7 +48,7 @@ async def warnings(*runs):
     return [each for run in runs for each in (await run.info()).warnings]
 
 
-@pytest.mark.parametrize("effect", ["step", "edit"])
+@pytest.mark.parametrize("effect", ["step", "edit", "skipped step"])
 @pytest.mark.parametrize(
     ("decision", "call", "text"), [("keep", "test_replaced_steps.write", "old"), ("repeat", None, "new")]
 )
@@ -57,10 +57,12 @@ async def test_a_child_is_held_before_its_result_contradicts_its_effect(cluster,
     async with client.worker(parent, child):
         run, inner = await deploy(client, effect)
         assert "the result for its parent may contradict" in (await is_held(inner)).detail
-        assert sent() == ["old"] * (effect == "step")
+        assert sent() == ["old"] * (effect != "edit")
         await inner.resolve(decision, call=call)
         await run.result(timeout_s=600)
-    assert (sent(), await warnings(run, inner)) == (["old"] * (effect == "step") + [f"published {text}"], [])
+    assert sent() == ["old"] * (effect != "edit") + [f"published {text}"]
+    is_skipped = effect == "skipped step" and decision == "repeat"
+    assert ["ended without asking" in each for each in await warnings(run, inner)] == [True] * is_skipped
 
 
 @simulated()

@@ -329,7 +329,7 @@ class Divergence:
         # A workflow replays the errors that no retry has forgotten, so their handlers' effects may be fallbacks.
         is_fallback = self.fallback_test(scope.run.replay.retries) if scope.run.workflow and not is_cancelled else None
         effects = await self.candidates.unasked_effects(
-            unasked, scope, with_unmarked=is_cancelled, is_fallback=is_fallback
+            unasked, scope, with_unmarked=bool(scope.run.workflow), is_fallback=is_fallback
         )
         effects += await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:

@@ -16,6 +16,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
@@ -461,10 +462,14 @@ class OutdatedDecisions:
             return None
         used = await self._contradicted_at_end(root, has_result=True)
         doubted = {*await self._delegated(root), *await self._reused_in(await self._unreported(root))}
-        if (effect := next((each for each in used if each in doubted), None)) is None:
+        skipped = await self._passed_effects_at_end(root)
+        if (effect := next(chain((each for each in used if each in doubted), skipped), None)) is None:
             return None
         change = f"{await self._change_in(root)} since its call of {effect.label}"
         return effect, f"{change}, so the result for its parent may contradict that call"
+
+    async def _passed_effects_at_end(self, root: Scope) -> list[StoredCall]:
+        return _between(await self._unreported(root), await self._unasked_effects(root, None))
 
     async def hold_result(self, root: Scope, effect: StoredCall, problem: str) -> None:
         """Hold a child before its parent gets its result, unless a person has allowed that."""
@@ -567,7 +572,10 @@ class OutdatedDecisions:
         if _is_of_adapter(call):  # Whoever has answered `repeat` for a turn wants its agent to act on the new results.
             turns = [each for each in found if each.is_turn]
             steps = [each for each in steps if not any(map(each.precedes, turns))]
-        wait = await cast("Control", self._replay.control).wait_ahead() if steps else None
+        control = cast("Control", self._replay.control)
+        if steps and control.may_miss_unnoted_wait():
+            return [each.old for each in steps]
+        wait = await control.wait_ahead() if steps else None
         return [each.old for each in steps if wait and each.old.seq < wait.seq]
 
     async def _unasked_effects(self, scope: Scope, inside: set[str] | None) -> list[StoredCall]:
