@@ -60,7 +60,7 @@ def test_a_conflict_leaves_a_warning_until_the_turn_is_saved(saves_again):
             await store.save(newer)
 
     execute(body)
-    assert ["asked for pay. Such a call" in each for each in PROGRAM["warnings"]] == [True] * (not saves_again)
+    assert ["asked for pay. No later" in each for each in PROGRAM["warnings"]] == [True] * (not saves_again)
 
 
 def test_a_conversation_that_is_deleted_during_a_turn_stays_deleted():
@@ -73,7 +73,7 @@ def test_a_conversation_that_is_deleted_during_a_turn_stays_deleted():
         async with client.worker(replayed):
             await has_status(run := await client.agent("ann").start(replayed), "failed")
         assert await store.load("ann") is None
-        assert ["asked for pay. Such a call" in each for each in (await run.info()).warnings] == [True]
+        assert ["asked for pay. No later" in each for each in (await run.info()).warnings] == [True]
 
     simulate(scenario)
 

@@ -48,7 +48,7 @@ def test_an_error_after_the_agent_leaves_a_warning_unless_the_turn_is_saved(save
             await store.save(result)
 
     execute(body, retries=len(failures))
-    assert ["asked for pay. Such a call" in each for each in PROGRAM["warnings"]] == [True] * (saved == "never")
+    assert ["asked for pay. No later" in each for each in PROGRAM["warnings"]] == [True] * (saved == "never")
 
 
 def paying_bot(model):
