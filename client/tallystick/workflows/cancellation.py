@@ -24,7 +24,6 @@ from tallystick.errors import TallystickError
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD
 from tallystick.runs.notes import CANCELLED, Note
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.retries.failures import cancels_of_task
 from tallystick.runs.scope import Scope, outside_runs
@@ -419,7 +418,7 @@ class Cancellation:
     def _take_in_threads(self, tasks: dict[str, PoolTask | None]) -> None:
         keys = [self._outermost.get(name, "") for name in tasks]
         if self._earlier and not (any(map(self._was_reached, keys)) or any(map(self._threads.is_due, tasks.values()))):
-            self._warn_of_other_place()
+            self._loop.call_soon_threadsafe(self._warn_of_other_place)
         for task in tasks.values():
             self._threads.take(task, Cancelled)
         self.is_delivered = self._suspension.knows_cancel = True
@@ -563,10 +562,10 @@ class Cancellation:
         return digest_of([what, key, self._retries])
 
     def _warn_of_other_place(self) -> None:
-        warn_once(
+        self._notes.warn(
             f"a cancelled run of workflow {self._stored.workflow} was executed again and did not come back to the "
-            "place where it had been, so its cleanup may differ. Either its code has changed, or it waits for "
-            "something outside steps: put slow work into steps, and use agent.sleep for timers"
+            "place where it had been, so check whether a part of its cleanup was skipped. Either its code has changed, "
+            "or it waits for something outside steps: put slow work into steps, and use agent.sleep for timers"
         )
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import tallystick
 from tallystick.workflows.hold import HOLD_S
-from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 from tests.simulated.workflows.test_check_runs import checked, repeated, waiting
 from tests.simulated.workflows.test_deploys import (
     _first_version,  # noqa: F401 - a fixture
@@ -558,3 +558,30 @@ async def test_the_check_and_the_worker_both_pass_a_harmless_wait(cluster, clien
     async with client.worker(deployed, strict=True):
         await has_cleaned_up(run)
     assert result.is_unchanged
+
+
+@pytest.mark.parametrize("prompt", ["old", "new"])
+@simulated()
+async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster, client, prompt):
+    async def body(agent):
+        await pay(7, "")
+        await think(code.prompt)
+        try:
+            await agent.receive()
+        finally:
+            await note("cleaning up")
+            await agent.sleep(600)
+            await note("refunded")
+
+    run = await waiting(client, body)
+    await run.cancel()
+    async with client.worker(deployed, strict=True):
+        await has_happened("cleaning up")
+        await has_status(run, "waiting")
+    code.prompt = prompt
+    async with client.worker(deployed, strict=True):
+        await asyncio.sleep(600)
+        await has_status(run, "cancelled")
+    is_cut = "refunded" not in happened
+    assert is_cut == (prompt == "new")
+    assert ["a part of its cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * is_cut
