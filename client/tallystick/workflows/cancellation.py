@@ -188,6 +188,8 @@ class Cancellation:
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
         self.progress.call_ends(call, error)
+        if isinstance(error, asyncio.CancelledError) and not self.is_wanted:
+            self.progress.code_cancels(call)
         self._making.pop(call.key, None)
         self._outermost.pop(call.name, None)
         if (task := self._tasks.pop(call.name, None)) and not (self._code.is_blocking or call.caller.scope.inside):

@@ -56,6 +56,8 @@ class Progress:
         self._passed = Counter[str]()
         """The labels and places of the noted waits that have ended in this execution."""
         self._lost_at: Call | None = None
+        self._cancelled_at: Call | None = None
+        """A new step at which the code has cancelled one of its own tasks."""
         self._calls: list[StoredCall] = []
         self._effects: list[StoredCall] = []
 
@@ -88,6 +90,11 @@ class Progress:
         elif call.label in EVENT_WAITS:
             self._has_continued = True
 
+    def code_cancels(self, call: Call) -> None:
+        """Record that a call ends because the code has cancelled its task, outside a race."""
+        if call.step and not (call.caller.scope.inside or call.has_lost or self._replay.stored.get(call.name)):
+            self._cancelled_at = call
+
     def is_behind(self) -> bool:
         """Return whether the code has neither come back to where the run was nor continued in another way."""
         if self._has_continued:
@@ -97,9 +104,15 @@ class Progress:
         return not self._retries and self._newest_call is not None and self._newest_call.is_unasked(self._scope)
 
     def warn_of_early_loss(self) -> None:
-        """Once the code has come to rest, warn if a race was lost at a new call and a wait is still missing."""
+        """Once the code has come to rest, warn if a task was cancelled at a new call and a wait is still missing."""
         if self._lost_at and self._misses_wait():
             warn_of_early_loss(self._lost_at)
+        elif self._cancelled_at and self._misses_wait():
+            self._replay.notes.warn(
+                f"a replay has cancelled one of its tasks at a new call of {self._cancelled_at.label}, before it had "
+                "come as far as the run had been, so check whether that task's cleanup was skipped. With "
+                "identified_by, a step keeps its result when its other arguments change"
+            )
 
     def _misses_wait(self) -> bool:
         """A wait at a block doesn't count, since nothing inside that block had begun."""

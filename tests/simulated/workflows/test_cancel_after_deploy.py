@@ -585,3 +585,35 @@ async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster
     is_cut = "refunded" not in happened
     assert is_cut == (prompt == "new")
     assert ["a part of its cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * is_cut
+
+
+@pytest.mark.parametrize("prompt", ["old", "new"])
+@simulated()
+async def test_a_run_warns_if_it_cancels_its_own_task_at_a_changed_step(cluster, client, prompt):
+    @tallystick.step
+    async def ask_model(prompt):
+        await asyncio.sleep(0.1)
+
+    async def rent(agent):
+        await pay(7, "")
+        await ask_model(code.prompt)
+        try:
+            await agent.sleep(86400)
+        finally:
+            await note("stopped")
+
+    async def body(agent):
+        task = asyncio.create_task(rent(agent))
+        await agent.receive()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    run = await waiting(client, body)
+    code.prompt = prompt
+    for message in ("stop", "end"):
+        await client.agent("a").send(message)
+    async with client.worker(deployed, strict=True):
+        await run.result(timeout_s=600)
+    is_cut = "stopped" not in happened
+    assert is_cut == (prompt == "new")
+    assert ["task's cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * is_cut
