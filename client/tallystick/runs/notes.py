@@ -211,15 +211,14 @@ class Notes:
                     await self._write(note)
 
     async def write_only(self, note: Note) -> None:
-        """Store one note, and none of those that interrupted code has left unwritten."""
+        """Store one note, and leave the other unwritten ones to `write`."""
         async with self._writing:
             await self._write(note)
 
     async def forget(self, notes: Iterable[Note]) -> None:
         """Withdraw notes, all in one entry."""
         if (withdrawal := self.withdraw(notes)) is not None:
-            async with self._writing:
-                await self._write(withdrawal)
+            await self.write_only(withdrawal)
 
     def withdraw(self, notes: Iterable[Note]) -> Note | None:
         """Do the same, but leave that entry to the next call of `write`."""

@@ -570,7 +570,7 @@ async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster
             await agent.receive()
         finally:
             await note("cleaning up")
-            await agent.sleep(600)
+            await agent.sleep(30)
             await note("refunded")
 
     run = await waiting(client, body)
@@ -580,7 +580,6 @@ async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster
         await has_status(run, "waiting")
     code.prompt = prompt
     async with client.worker(deployed, strict=True):
-        await asyncio.sleep(600)
         await has_status(run, "cancelled")
     is_cut = "refunded" not in happened
     assert is_cut == (prompt == "new")

@@ -465,7 +465,7 @@ class OutdatedDecisions:
         skipped = await self._passed_effects_at_end(root)
         if (effect := next(chain((each for each in used if each in doubted), skipped), None)) is None:
             return None
-        change = f"{await self._change_in(root)} since its call of {effect.label}"
+        change = f"{_change_in(await self._undecided(root))} since its call of {effect.label}"
         return effect, f"{change}, so the result for its parent may contradict that call"
 
     async def _passed_effects_at_end(self, root: Scope) -> list[StoredCall]:
@@ -600,13 +600,9 @@ class OutdatedDecisions:
         return [each for each in await self._undecided(root) if each.seq > noted_seq and not each.is_turn]
 
     async def _stop_after_change(self, call: Call, scope: Scope, stored: StoredCall, how: str) -> None:
-        problem = f"{await self._change_in(scope)}, and it now calls {call.label} {how}"
-        await self._stop(call, stored, problem, [digest_of(each.name) for each in await self._undecided(scope)])
-
-    async def _change_in(self, scope: Scope) -> str:
         found = await self._undecided(scope)
-        changed = ", ".join(sorted({each.old.label for each in found}))
-        return f"a changed call of {changed} has {_ending(has_failed=all(each.has_failed for each in found))}"
+        problem = f"{_change_in(found)}, and it now calls {call.label} {how}"
+        await self._stop(call, stored, problem, [digest_of(each.name) for each in found])
 
     async def _stop(self, call: Call, stored: StoredCall, problem: str, ids: list[str]) -> None:
         """Hold the run or warn. Afterwards, the calls with these ids count as accepted."""
@@ -758,6 +754,11 @@ def _has_same_kind(passed: list[StoredCall], call: Call) -> bool:
 def _is_for_item(step: StoredCall) -> bool:
     """Return whether a step had `identified_by`. A call with other values is then for another item, and no change."""
     return bool(step.origin.given)
+
+
+def _change_in(found: list[Replacement]) -> str:
+    changed = ", ".join(sorted({each.old.label for each in found}))
+    return f"a changed call of {changed} has {_ending(has_failed=all(each.has_failed for each in found))}"
 
 
 def _ending(*, has_failed: bool) -> str:
