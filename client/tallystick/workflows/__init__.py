@@ -17,6 +17,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     skipped_cleanups.py  warns where a cancel or an error may have skipped a cleanup
     ending.py            lets the attempts in progress finish when the function has ended
     progress.py          knows how far a replay has to come before its cancel
+    catch_up.py          lets all tasks of a replay come back to their waits before one of those ends
     hold.py              holds a strict run whose replay has diverged
     new_errors.py        notices an error of changed code that a call in `finally` would hide
     saves.py             finds a stored `save` after an upcaster has changed the state

@@ -72,7 +72,7 @@ class Cancellation:
 
     def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
         self.is_wanted = bool(stored.cancel)
-        self.is_delivered = False
+        self.is_delivered = self.has_missed_place = False
         self.progress: Final = Progress(scope, stored.retries)
         self.early: EarlyCancels | None = None
         self._making: dict[str, Call] = {}
@@ -275,7 +275,7 @@ class Cancellation:
         """
         until_s = (since_s or self._loop.time()) + THREAD_STEPS_S
         while not self._suspension.over.done():
-            waiting = {self._outermost.get(wait.call) for wait in self._suspension.waits}
+            waiting = self.waiting_calls()
             calls = [call for call, is_earlier in self._at_work.items() if is_earlier or not is_cleanup]
             calls = [call for call in calls if self._outermost.get(call.name, "") not in waiting]
             names = [name for name, jobs in self._jobs.items() if (any(jobs.copy().values()) if is_cleanup else jobs)]
@@ -294,6 +294,10 @@ class Cancellation:
                     "order their effects have happened"
                 )
             await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
+
+    def waiting_calls(self) -> set[str]:
+        """Return the keys of the calls outside steps that wait, or in which another call waits."""
+        return {self._outermost[wait.call] for wait in self._suspension.waits if wait.call in self._outermost}
 
     def _unwinding_threads(self) -> set[PoolTask]:
         """Return the threads of a cancelled async function that are on their way to the cancel or are cleaning up.
@@ -315,8 +319,28 @@ class Cancellation:
 
     def may_first_reach(self, call: Call) -> bool:
         """Return whether no execution has got the cancel yet, and none has got past this call without an outcome."""
-        is_passed = self._note(_LEFT, call.key) or self._notes.get(CANCELLED, _own_key(call))
-        return self.is_pending and not (self._earlier or is_passed)
+        return self.is_pending and not (self._earlier or self._was_passed(call))
+
+    @property
+    def has_begun_cleanup(self) -> bool:
+        """Whether an earlier execution has got the cancel."""
+        return self._earlier is not None
+
+    def is_before_earlier_place(self, call: Call) -> bool:
+        """Return whether a new call would get the cancel in place of those that got it in an earlier execution."""
+        if not (self._earlier and self.is_pending) or self._to_reach <= self._held.keys() or self._is_stopped:
+            return False
+        if call.key in self._to_reach or self._was_passed(call) or self._was_reached(call.key):
+            return False
+        if self._code.is_blocking and not self._is_due_in(POOL_TASK.get()):
+            return False
+        calls = self._scope.run.replay.stored.with_label(call.label)
+        was_cut = any(each.step and not each.step.is_completed and each.is_unasked(self._scope) for each in calls)
+        # Otherwise this is the step that the cancel has interrupted, with other arguments.
+        return not was_cut or self._returned < self._earlier.value["returned"]
+
+    def _was_passed(self, call: Call) -> bool:
+        return bool(self._note(_LEFT, call.key) or self._notes.get(CANCELLED, _own_key(call)))
 
     def came_before(self, call: Call) -> bool:
         """Return whether an earlier execution got the cancel before the stored outcome of this call."""
@@ -564,6 +588,7 @@ class Cancellation:
         return digest_of([what, key, self._retries])
 
     def _warn_of_other_place(self) -> None:
+        self.has_missed_place = True
         self._notes.warn(
             f"a cancelled run of workflow {self._stored.workflow} was executed again and did not come back to the "
             "place where it had been, so check whether a part of its cleanup was skipped. Either its code has changed, "

@@ -3,7 +3,8 @@
 A replay gets the cancel at its first new call. If it hasn't asked for all stored effects by then, or hasn't come to the
 run's last call after them, a strict run is held at that call, and any other gets a warning. A block of `Agent.limit`
 does nothing by itself, so any run enters that instead. A strict run is also held if a new error has led to the call,
-which may then be the cleanup itself.
+which may then be the cleanup itself. Once the cleanup has begun, a strict run is held at a new call that comes before
+the place where it got the cancel, since the rest of that cleanup would be lost.
 
 A run without effects gets the warning even if it is strict, since its steps are free to change their arguments.
 
@@ -82,8 +83,12 @@ class CancelledReplay:
 
     async def check(self, call: Call) -> bool:
         """Hold the run if its cancel would come too early. Return whether the call has got a stored outcome."""
-        replay, divergence, name = self._replay, self._replay.divergence, call.name
-        if call.has_outcome or not self._cancellation.may_first_reach(call):
+        replay, name = self._replay, call.name
+        if call.has_outcome:
+            return False
+        if self._cancellation.has_begun_cleanup:
+            return await self._check_way_to_cleanup(call)
+        if not self._cancellation.may_first_reach(call):
             return False
         if not (self.may_hold or self._cancellation.is_replaying):
             return False
@@ -96,15 +101,30 @@ class CancelledReplay:
             if await self._is_early(call, 0 if self._progress.has_added_block else OTHERS_S):
                 self._progress.has_added_block = True
                 return await self._enter_block(call)
-        elif self.may_hold and await self._is_early(call, 2 * OTHERS_S):  # Added blocks come first,
-            await divergence.check(call)
-            if call.name == name and await self._is_early(call, 4 * OTHERS_S):  # and then calls that can be kept.
-                await self.hold(call)
+        else:
+            await self._hold_if_early(call)
         if call.name == name and self._error_at(call):
             if self.may_hold:
                 await self.hold(call)
             self.warn_of_error()
         return call.name != name
+
+    async def _check_way_to_cleanup(self, call: Call) -> bool:
+        name = call.name
+        if self._replay.stored.get(name) or not self._cancellation.is_before_earlier_place(call):
+            return False
+        await self._progress.load()
+        if call.label == LIMIT and not call.caller.scope.inside:
+            return await self._is_early(call, OTHERS_S) and await self._enter_block(call)
+        await self._hold_if_early(call)
+        return call.name != name
+
+    async def _hold_if_early(self, call: Call) -> None:
+        name = call.name
+        if self.may_hold and await self._is_early(call, 2 * OTHERS_S):  # Added blocks come first,
+            await self._replay.divergence.check(call)
+            if call.name == name and await self._is_early(call, 4 * OTHERS_S):  # and then calls that can be kept.
+                await self.hold(call)
 
     def warn_of_error(self, cancel: BaseException | None = None) -> None:
         """Give the run a warning if its cancel stops the handling of a new error."""
@@ -153,15 +173,20 @@ class CancelledReplay:
             return all(each.label in WAITS for each in progress.open.values())
         return progress.lacks_call_after_effect() and not call.is_limited
 
+    def _is_behind(self, call: Call) -> bool:
+        if self._cancellation.has_begun_cleanup:
+            return self._cancellation.is_before_earlier_place(call) and self._progress.has_effects()
+        if not self._cancellation.may_first_reach(call):
+            return False
+        return bool(self._progress.unasked_effect()) or (
+            self._may_intervene(call) and self._is_before_last_call(call) and not self._error_at(call)
+        )
+
     async def _is_early(self, call: Call, patience_s: float) -> bool:
         """Return whether the replay is still behind once the run's other tasks have come to rest."""
-        while self._cancellation.may_first_reach(call):
+        while self._is_behind(call):
             quiet_s = self._scope.run.loop.time() - self._replay.divergence.asked_s
             effect = self._progress.unasked_effect()
-            if not (
-                effect or (self._may_intervene(call) and self._is_before_last_call(call) and not self._error_at(call))
-            ):
-                break
             if quiet_s >= patience_s and (quiet_s >= BUSY_OTHERS_S or not self._cancellation.may_continue()):
                 return True
             await (self._replay.stored.until_asked(effect, OTHERS_S) if effect else asyncio.sleep(OTHERS_S))
@@ -182,7 +207,8 @@ class DryCancelledReplay(CancelledReplay):
                 f"it would be held, because its cancel would stop the replay at a new call of {self._held_at}, and "
                 "may skip a cleanup"
             )
-        if self.begins_cleanup and (self._progress.unasked_effect() or self._replay.notes.get(DIVERGED, _EARLY_KEY)):
+        is_early = self._progress.unasked_effect() or self._replay.notes.get(DIVERGED, _EARLY_KEY)
+        if (self.begins_cleanup and is_early) or self._cancellation.has_missed_place:
             return "its cancel would stop the replay before it has come as far as the run had, and may skip a cleanup"
         return ""
 

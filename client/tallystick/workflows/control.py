@@ -26,6 +26,7 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.abandoned_threads import AbandonedThreads
 from tallystick.workflows.call_order import CallOrder
 from tallystick.workflows.cancellation import Cancellation, is_cancel
+from tallystick.workflows.catch_up import CatchUp
 from tallystick.workflows.code import Code
 from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
@@ -79,7 +80,7 @@ class WorkflowControl:
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """A step that has returned stores its result before its caller gets the cancel of its task or of a budget."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
-        self._order = CallOrder(code)
+        self._order, self._catch_up = CallOrder(code), CatchUp(cancellation, suspension)
         self.unrecorded_writes: Final = UnrecordedWrites(has_run_before=stored.has_run_before)
 
     @property
@@ -124,6 +125,7 @@ class WorkflowControl:
             note_if_in_handler(call)
             if self._cuts:
                 await self._cuts.withdraw_questions()
+            await self._catch_up.hold(call)
             await self.ending.hold(call)
             await self._suspension.before_making(call.caller.scope)
             self.unrecorded_writes.call_is_made(call)

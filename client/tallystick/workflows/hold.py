@@ -183,7 +183,7 @@ class Hold:
         knows_cancel = self._cancellation.is_wanted  # One that comes later wakes the run at once.
         try:
             await self._suspension.steps_have_ended()
-            if knows_cancel:
+            if knows_cancel and not self._cancellation.has_begun_cleanup:
                 await self._waits.cuts.withdraw_before_cancel()
             divergence, now_unix_ms = self._run.replay.divergence, await self._waits.now_unix_ms()
             # A decision about a parallel call may have taken one of the stored ones.

@@ -100,22 +100,22 @@ class Progress:
         if self._has_continued:
             return False
         if self._replay.notes.get(BEGUN, self._key):
-            return self._misses_wait()
+            return self.misses_wait()
         return not self._retries and self._newest_call is not None and self._newest_call.is_unasked(self._scope)
 
     def warn_of_early_loss(self) -> None:
         """Once the code has come to rest, warn if a task was cancelled at a new call and a wait is still missing."""
-        if self._lost_at and self._misses_wait():
+        if self._lost_at and self.misses_wait():
             warn_of_early_loss(self._lost_at)
-        elif self._cancelled_at and self._misses_wait():
+        elif self._cancelled_at and self.misses_wait():
             self._replay.notes.warn(
                 f"a replay has cancelled one of its tasks at a new call of {self._cancelled_at.label}, before it had "
                 "come as far as the run had been, so check whether that task's cleanup was skipped. With "
                 "identified_by, a step keeps its result when its other arguments change"
             )
 
-    def _misses_wait(self) -> bool:
-        """A wait at a block doesn't count, since nothing inside that block had begun."""
+    def misses_wait(self) -> bool:
+        """Do as `lacks_wait`, but leave out ended waits, and those at a block, inside which nothing had begun."""
         return bool(self.waits and (self.waits - self._passed - Counter(self._open_places())).keys() - {LIMIT})
 
     def keep_waits(self) -> None:
@@ -196,6 +196,10 @@ class Progress:
             return place in self.waits
         return self.waits[place] > sum(count for each, count in self.waits.items() if each.startswith(f"{place}:"))
 
+    def has_waited_beside_others(self, call: Call) -> bool:
+        """Return whether this is one of those calls, but not the only one."""
+        return self._wait_count > 1 and not call.caller.scope.inside and self.has_waited_in(call)
+
     def lacks_call_before_waits(self) -> bool:
         """Return whether the code has yet to ask for the last call that had returned before those."""
         note = self._replay.notes.get(BEGUN, self._key)
@@ -241,6 +245,10 @@ class Progress:
         call = self.unasked_call()
         return self._has_effect and call is not None and _last_seq(call) == self._newest_seq
 
+    def has_effects(self) -> bool:
+        """Return whether the code is past an effect, or has yet to ask for one."""
+        return self._has_effect or self.unasked_effect() is not None
+
     def has_outrun_calls(self) -> bool:
         """Return whether the code has passed over calls like the newest unasked one, as it does with a heartbeat."""
         newest, scope, calls = self.unasked_call(), self._scope, self._replay.stored.by_name.values()
@@ -249,6 +257,10 @@ class Progress:
         return newest is not None and any(
             each.label == newest.label and each.seq < reached_seq and each.is_unasked(scope) for each in calls
         )
+
+    @cached_property
+    def _wait_count(self) -> int:
+        return sum(count for each, count in self.waits.items() if ":" not in each)  # The others are places.
 
     @cached_property
     def _newest_seq(self) -> int:

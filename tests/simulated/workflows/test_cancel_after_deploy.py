@@ -6,6 +6,7 @@ from contextlib import nullcontext, suppress
 import pytest
 
 import tallystick
+from tallystick.workflows.cancellation import SLOW_REPLAY_S
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 from tests.simulated.workflows.test_check_runs import checked, repeated, waiting
@@ -560,42 +561,128 @@ async def test_the_check_and_the_worker_both_pass_a_harmless_wait(cluster, clien
     assert result.is_unchanged
 
 
-@pytest.mark.parametrize("prompt", ["old", "new"])
-@simulated()
-async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster, client, prompt):
+async def refund_later(agent):
+    await note("cleaning up")
+    await agent.sleep(30)
+    await note("refunded")
+
+
+async def refund_if_approved(agent):
+    await note("cleaning up")
+    if await agent.ask("Refund?"):
+        await note("refunded")
+
+
+def before_cleanup(change, wait=receive, cleanup=refund_later):
     async def body(agent):
         await pay(7, "")
-        await think(code.prompt)
+        await change(agent)
         try:
-            await agent.receive()
+            await wait(agent)
         finally:
-            await note("cleaning up")
-            await agent.sleep(30)
-            await note("refunded")
+            await cleanup(agent)
 
-    run = await waiting(client, body)
-    await run.cancel()
+    return body
+
+
+async def deployed_during_cleanup(cluster, client, body):
+    code.body = body
     async with client.worker(deployed, strict=True):
+        run = await client.agent("a").start(deployed)
+        await cluster.sleep(5)
+        await run.cancel()
         await has_happened("cleaning up")
         await has_status(run, "waiting")
-    code.prompt = prompt
+    assert (await checked(client)).is_unchanged
+    code.prompt = "new"
+    return run
+
+
+async def has_refunded(run):
+    await has_status(run, "cancelled")
+    assert (happened, len(bank), (await run.info()).warnings) == (["cleaning up", "refunded"], 1, ())
+
+
+def changed_prompt(_agent):
+    return think(code.prompt)
+
+
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize(
+    ("change", "decision"),
+    [(changed_prompt, "keep"), (added(lambda _: think("added")), ""), (changed_prompt, ""), (added(sleep), "")],
+)
+@simulated()
+async def test_a_strict_run_finishes_a_cleanup_that_has_begun_before_a_deploy(cluster, client, change, decision):
+    run = await deployed_during_cleanup(cluster, client, before_cleanup(change))
+    (result,) = await client.check_runs(deployed, strict=True)
+    assert "would be held" in result.problem
+    async with client.worker(deployed, strict=True):
+        await cluster.sleep(30)
+        assert "cleanup" in (await is_held(run)).detail
+        if decision:
+            await run.resolve(decision)
+        else:
+            code.prompt = "old"
+            await cluster.sleep(HOLD_S)
+        await has_refunded(run)
+
+
+@simulated()
+async def test_the_answer_to_a_cleanup_outlasts_such_a_hold(cluster, client):
+    run = await deployed_during_cleanup(cluster, client, before_cleanup(changed_prompt, cleanup=refund_if_approved))
+    (question,) = [each async for each in client.questions()]
+    await client.answer(question, value=True)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        await has_refunded(run)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@simulated()
+async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster, client, strict):
+    run = await deployed_during_cleanup(cluster, client, before_cleanup(changed_prompt))
+    assert "may skip a cleanup" in (await checked(client)).problem
+    async with client.worker(deployed, strict=strict):
+        await cluster.sleep(30)
+        if strict:
+            await is_held(run)
+            await run.resolve("repeat")
+        await has_status(run, "cancelled")
+    assert happened == ["cleaning up"]
+    assert "a part of its cleanup was skipped" in str((await run.info()).warnings)
+
+
+async def in_added_block(agent):
+    async with agent.limit(ONE) if code.prompt == "new" else nullcontext():
+        await think("same")
+
+
+@pytest.mark.parametrize("change", [in_added_block, heartbeat, background_wait])
+@simulated()
+async def test_a_cleanup_that_has_begun_needs_no_decision_after_a_harmless_deploy(cluster, client, change):
+    run = await deployed_during_cleanup(cluster, client, before_cleanup(change))
+    async with client.worker(deployed, strict=True):
+        await has_refunded(run)
+
+
+@simulated()
+async def test_a_change_of_the_cancelled_step_itself_holds_no_cleanup(cluster, client):
+    body = before_cleanup(lambda _: think("same"), lambda _: spend("new", 1000 + (code.prompt == "new")))
+    run = await deployed_during_cleanup(cluster, client, body)
     async with client.worker(deployed, strict=True):
         await has_status(run, "cancelled")
-    is_cut = "refunded" not in happened
-    assert is_cut == (prompt == "new")
-    assert ["a part of its cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * is_cut
+    assert happened == ["cleaning up", "refunded"]
 
 
-@pytest.mark.parametrize("prompt", ["old", "new"])
+@pytest.mark.parametrize(("seconds", "is_cut"), [(0.1, False), (20, False), (10 * SLOW_REPLAY_S, True)])
 @simulated()
-async def test_a_run_warns_if_it_cancels_its_own_task_at_a_changed_step(cluster, client, prompt):
-    @tallystick.step
-    async def ask_model(prompt):
-        await asyncio.sleep(0.1)
-
+async def test_a_task_gets_past_changed_steps_before_the_run_cancels_it(cluster, client, seconds, is_cut):
     async def rent(agent):
         await pay(7, "")
-        await ask_model(code.prompt)
+        for factor in (1, 2):
+            await spend(code.prompt, factor * seconds / 2)
         try:
             await agent.sleep(86400)
         finally:
@@ -608,11 +695,10 @@ async def test_a_run_warns_if_it_cancels_its_own_task_at_a_changed_step(cluster,
         await asyncio.gather(task, return_exceptions=True)
 
     run = await waiting(client, body)
-    code.prompt = prompt
+    code.prompt = "new"
     for message in ("stop", "end"):
         await client.agent("a").send(message)
     async with client.worker(deployed, strict=True):
         await run.result(timeout_s=600)
-    is_cut = "stopped" not in happened
-    assert is_cut == (prompt == "new")
+    assert happened == ([] if is_cut else ["stopped"])
     assert ["task's cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * is_cut
