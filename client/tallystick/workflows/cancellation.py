@@ -30,7 +30,7 @@ from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask, end_of
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.code import Code
+from tallystick.workflows.code import Code, suspended
 from tallystick.workflows.progress import Progress
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Cancelled
@@ -135,6 +135,9 @@ class Cancellation:
             self._leave_jobs(name)
         if self._delivering is not None:
             self._delivering.cancel()
+        for released in self._held.values():
+            if not released.done():
+                released.set_result(None)
 
     def request(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
@@ -326,6 +329,11 @@ class Cancellation:
         """Whether an earlier execution has got the cancel."""
         return self._earlier is not None
 
+    @property
+    def seq(self) -> float:
+        """Where that is noted, or infinity if the code got the cancel only now, or at another place."""
+        return self._earlier.seq if self._earlier and not self.has_missed_place else math.inf
+
     def is_before_earlier_place(self, call: Call) -> bool:
         """Return whether a new call would get the cancel in place of those that got it in an earlier execution."""
         if not (self._earlier and self.is_pending) or self._to_reach <= self._held.keys() or self._is_stopped:
@@ -364,6 +372,8 @@ class Cancellation:
                 raise Cancelled from None
             finally:
                 del self._held[call.key]
+            if self._suspension.over.done():
+                raise suspended()
         elif self.early and self.is_pending and self._earlier is None:
             self.early.warn_if_early()
         if self._code.is_blocking or not call.has_outcome:

@@ -702,3 +702,43 @@ async def test_a_task_gets_past_changed_steps_before_the_run_cancels_it(cluster,
         await run.result(timeout_s=600)
     assert happened == ([] if is_cut else ["stopped"])
     assert ["task's cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * is_cut
+
+
+@pytest.mark.parametrize("prompt", ["old", "new"])
+@simulated()
+async def test_a_run_warns_if_a_deploy_replaces_an_effect_of_its_cleanup(cluster, client, prompt):
+    @tallystick.step
+    async def refund_card(*, effect_key):
+        happened.append("cleaning up")
+
+    @tallystick.step
+    async def send_voucher(*, effect_key):
+        happened.append("voucher")
+
+    async def cleanup(agent):
+        await (refund_card() if code.prompt == "old" else send_voucher())
+        await agent.sleep(30)
+
+    run = await deployed_during_cleanup(cluster, client, before_cleanup(lambda _: think("same"), cleanup=cleanup))
+    code.prompt = prompt
+    async with client.worker(deployed, strict=True):
+        await has_status(run, "cancelled")
+    warnings = (await run.info()).warnings
+    assert ["refund_card" in each and "twice" in each for each in warnings] == [True] * happened.count("voucher")
+    assert ("voucher" in happened) == (prompt == "new")
+
+
+@simulated()
+async def test_no_task_outlives_the_hold_of_a_cancelled_run(cluster, client):
+    tasks = []
+
+    async def body(agent):
+        tasks[:] = [asyncio.ensure_future(each) for each in (sleep(agent), new_prompt(agent))]
+        await asyncio.gather(*tasks)
+
+    run = await cancelled_after_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        _, pending = await asyncio.wait(tasks, timeout=10)
+        assert not pending
+    assert happened == []

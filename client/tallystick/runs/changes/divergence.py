@@ -323,24 +323,33 @@ class Divergence:
             if any(map(scope.asked.isdisjoint, note.value.get("unless_asked", ()))):
                 logger.warning("%s", note.value["warning"])
 
-    async def warn_of_unasked(self, scope: Scope, *, is_cancelled: bool = False) -> None:
-        """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it."""
+    async def warn_of_unasked(self, scope: Scope, *, cancel_seq: float = 0) -> None:
+        """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it.
+
+        Args:
+            cancel_seq: if a cancel has ended it, where an earlier execution got that cancel; infinite if none did.
+        """
         unasked = await self.candidates.unasked(scope)
         # A workflow replays the errors that no retry has forgotten, so their handlers' effects may be fallbacks.
-        is_fallback = self.fallback_test(scope.run.replay.retries) if scope.run.workflow and not is_cancelled else None
+        is_workflow, is_fallback = bool(scope.run.workflow), self.fallback_test(scope.run.replay.retries)
+
+        def counts_in_handler(stored: StoredCall) -> bool:
+            return is_workflow and stored.seq > cancel_seq and is_fallback(stored)
+
         effects = await self.candidates.unasked_effects(
-            unasked, scope, with_unmarked=bool(scope.run.workflow), is_fallback=is_fallback
+            unasked, scope, with_unmarked=is_workflow, is_fallback=counts_in_handler
         )
         effects += await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
+            is_cut = any(each.seq < cancel_seq for each in left)
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "
-                f"{', '.join(sorted({each.label for each in left}))}. {_NO_CLEANUP if is_cancelled else _TWICE}. "
+                f"{', '.join(sorted({each.label for each in left}))}. {_NO_CLEANUP if is_cut else _TWICE}. "
                 "`tallystick agent steps` lists the calls"
             )
             logger.warning("%s", warning)
             self._notes.add_warning(left[0].id, warning)
-        if not (is_cancelled or self.mixed_up):
+        if not (cancel_seq or self.mixed_up):
             for each in await self.mix_ups.left_over([each for each in unasked if not self.follows_failure(each)]):
                 self._notes.warn(_LEFT_OVER.format(each.label))
                 self.mixed_up.append(each)
