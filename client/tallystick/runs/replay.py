@@ -39,6 +39,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
 from tallystick.runs.changes.added_effects import AddedEffects
 from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.changes.delayed_tasks import DelayedTasks
 from tallystick.runs.changes.divergence import Divergence
 from tallystick.runs.changes.former_calls import find_former, find_respelled, former_once_name
 from tallystick.runs.changes.lost_changes import LostChanges
@@ -208,6 +209,7 @@ class Replay:
         self.lost_changes: Final = LostChanges(self)
         self.outdated: Final = OutdatedDecisions(self)
         self.added_effects: Final = AddedEffects(self)
+        self.delayed_tasks: Final = DelayedTasks()
         self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.is_replay = False
@@ -343,6 +345,8 @@ class Replay:
                     control.call_is_identified(call)
                     await self._look_up(call)
                 await control.admit(call)
+            if self.is_replay:
+                self.delayed_tasks.check(call)
             if may_undo(call):
                 for around in scope.chain:
                     around.failures.step_runs(call)
@@ -474,6 +478,7 @@ class Replay:
             self.outdated.call_returns(call)
         if self.is_replay and (error is None or self.notes.get(FAILURE, call.key)):
             self.replaced_steps.call_ends(call, has_failed=error is not None)
+            self.delayed_tasks.call_ends(call)
         for scope in caller.scope.chain if self.is_effect(call) else ():
             scope.failures.effect_ends(call, error)
         if error is None and call.label in EVENT_WAITS and call.label != SLEEP:

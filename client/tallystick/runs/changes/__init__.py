@@ -6,4 +6,5 @@ Read `divergence.py` first. It decides about a new effect that may repeat a stor
     repeated effects      divergence, candidates, mix_ups, named_steps, newest_outcomes
     outdated approvals    outdated_decisions, replaced_steps, lost_questions
     added effects         added_effects
+    swapped calls         delayed_tasks
 """

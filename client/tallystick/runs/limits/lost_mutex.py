@@ -2,6 +2,8 @@
 
 A workflow's block loses its permit when the run fails. Any other permit also ends with its attempt or lease, and while
 its tool waits. Nothing stored says whether another run has held the mutex since, and has changed what this one read.
+
+After a changed step, a parallel task can also take the stored block of another task, and with it the permit.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ async def check_outcome(call: Call, mutexes: Iterable[Permit]) -> None:
     A workflow's own code acts only through calls, so its block is checked at the next one. A step can act at once.
     """
     for permit in mutexes:
+        permit.is_late = False
         if call.name not in permit.outcomes and _may_be_read(call, permit):
             permit.outcomes[call.name] = call.label
             if not (permit.is_new and _was_stored(call)):
@@ -37,6 +40,8 @@ async def check_outcome(call: Call, mutexes: Iterable[Permit]) -> None:
 async def check_new_call(call: Call, mutexes: Iterable[Permit]) -> None:
     """Check a call that may rest on the stored outcomes in a block."""
     for permit in mutexes:
+        if permit.is_late:
+            await _check_owner(call, permit)
         if permit.outdated:
             await _report(call, permit, permit.outdated, may_hold=True)
             permit.outdated = ""
@@ -46,6 +51,21 @@ async def check_after_wait(call: Call, permit: Permit) -> None:
     """Check a tool that takes back the permit which it had freed for a wait."""
     if permit.outcomes:
         await _report(call, permit, next(iter(permit.outcomes.values())), may_hold=False)
+
+
+async def _check_owner(call: Call, permit: Permit) -> None:
+    """Take the first call in a block. The task that it belongs to usually begins with a stored call or a wait."""
+    replay, permit.is_late = call.caller.scope.run.replay, False
+    if call.label in WAITS or replay.stored.get(call.name) or replay.before_cancel:
+        return
+    problem = (
+        f"a changed or added step has delayed one of its parallel tasks, which now makes a new call of {call.label} "
+        f"under limit {permit.limit.name!r}. That task may have taken the mutex from another that still needs it"
+    )
+    key, remedy = digest_of(["taken mutex", permit.name]), "Deploy the earlier code again until this run has ended"
+    if not await replay.divergence.confirm(call, key, problem, remedy):
+        replay.notes.warn(f"a run may have lost an update, because {problem}. Check what both have done")
+    await replay.notes.write()
 
 
 def _may_be_read(call: Call, permit: Permit) -> bool:
@@ -69,7 +89,7 @@ async def _report(call: Call, permit: Permit, outdated: str, *, may_hold: bool) 
         return
     problem = (
         f"it continues under limit {permit.limit.name!r} with the outcome of {outdated}, although it has given up "
-        "that mutex since. Another run may have held it meanwhile, so the outcome may be out of date"
+        "that mutex since. Another run or task may have held it meanwhile, so the outcome may be out of date"
     )
     key, remedy = digest_of(["lost mutex", permit.name, replay.retries]), "Cancel this run and start a new one"
     if not (may_hold and replay.retries and await replay.divergence.confirm(call, key, problem, remedy)):

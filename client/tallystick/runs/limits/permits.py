@@ -84,6 +84,7 @@ class Permit:
         cleanup_tasks: for a block that was added around cancelled work, the tasks that its cleanup has started.
         is_new: an earlier permit for the same code may have been given up. It is False only for a workflow's block
             that has never lost its permit.
+        is_late: a changed step came before its stored block, which has yet to show that it belongs to this task.
         outcomes: the label of each call that has ended under it, by the call's name. `lost_mutex.py` keeps them.
         outdated: the label of such a call whose outcome was stored, until the block's next call has been checked.
     """
@@ -112,6 +113,7 @@ class Permit:
     deadline: asyncio.TimerHandle | None = None
     cleanup_tasks: WeakSet[asyncio.Task[Any]] | None = None
     is_new: bool = True
+    is_late: bool = False
     outcomes: dict[str, str] = field(default_factory=dict)
     outdated: str = ""
 
