@@ -475,7 +475,7 @@ class Cancellation:
             self._is_replaying |= self.progress.unasked_effect() is not None
             if self._is_replaying:
                 await self._until_due()
-            if early and self._making and self.progress.unasked_effect():
+            if early and self._is_held_at_slow_step():
                 await early.hold(next(iter(self._making.values())))
         self._deliver(is_same_place=is_same_place)
         held = dict(self._held)
@@ -485,6 +485,11 @@ class Cancellation:
                 released.cancel()
             elif not released.done():  # It was shielded, or ran in the background.
                 released.set_result(None)
+
+    def _is_held_at_slow_step(self) -> bool:
+        """Return whether the run is held instead of getting the cancel in a new call that is still in progress."""
+        may_hold = self._earlier is None and self.early is not None and self.early.may_hold
+        return bool(may_hold and self._making and self.progress.unasked_effect())
 
     async def _until_due(self) -> bool:
         """Wait until the cancel is due, and return whether the code is where an earlier execution got it."""
@@ -530,7 +535,7 @@ class Cancellation:
         code, quiet_s = self._code, self._loop.time() - self._returned_s
         will_leave = self._last_kept and any(self._note(_LEFT, key) for key in self._held)
         if quiet_s >= SLOW_REPLAY_S:
-            if will_leave or (self._last_kept and not self._held):
+            if (will_leave or (self._last_kept and not self._held)) and not self._is_held_at_slow_step():
                 self._warn_of_other_place()
             return True
         if will_leave or self._suspension.calls > len(self._held):
