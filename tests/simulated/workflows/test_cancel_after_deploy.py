@@ -8,7 +8,15 @@ import pytest
 import tallystick
 from tallystick.workflows.cancellation import SLOW_REPLAY_S
 from tallystick.workflows.hold import HOLD_S
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    poll,
+    simulated,
+)
 from tests.simulated.workflows.test_check_runs import checked, repeated, waiting
 from tests.simulated.workflows.test_deploys import (
     _first_version,  # noqa: F401 - a fixture
@@ -585,11 +593,11 @@ def before_cleanup(change, wait=receive, cleanup=refund_later):
     return body
 
 
-async def deployed_during_cleanup(cluster, client, body):
+async def deployed_during_cleanup(client, body, is_ready=lambda run: has_status(run, "waiting")):
     code.body = body
     async with client.worker(deployed, strict=True):
         run = await client.agent("a").start(deployed)
-        await cluster.sleep(5)
+        await is_ready(run)
         await run.cancel()
         await has_happened("cleaning up")
         await has_status(run, "waiting")
@@ -614,7 +622,7 @@ def changed_prompt(_agent):
 )
 @simulated()
 async def test_a_strict_run_finishes_a_cleanup_that_has_begun_before_a_deploy(cluster, client, change, decision):
-    run = await deployed_during_cleanup(cluster, client, before_cleanup(change))
+    run = await deployed_during_cleanup(client, before_cleanup(change))
     (result,) = await client.check_runs(deployed, strict=True)
     assert "would be held" in result.problem
     async with client.worker(deployed, strict=True):
@@ -630,7 +638,7 @@ async def test_a_strict_run_finishes_a_cleanup_that_has_begun_before_a_deploy(cl
 
 @simulated()
 async def test_the_answer_to_a_cleanup_outlasts_such_a_hold(cluster, client):
-    run = await deployed_during_cleanup(cluster, client, before_cleanup(changed_prompt, cleanup=refund_if_approved))
+    run = await deployed_during_cleanup(client, before_cleanup(changed_prompt, cleanup=refund_if_approved))
     (question,) = [each async for each in client.questions()]
     await client.answer(question, value=True)
     async with client.worker(deployed, strict=True):
@@ -642,7 +650,7 @@ async def test_the_answer_to_a_cleanup_outlasts_such_a_hold(cluster, client):
 @pytest.mark.parametrize("strict", [False, True])
 @simulated()
 async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster, client, strict):
-    run = await deployed_during_cleanup(cluster, client, before_cleanup(changed_prompt))
+    run = await deployed_during_cleanup(client, before_cleanup(changed_prompt))
     assert "may skip a cleanup" in (await checked(client)).problem
     async with client.worker(deployed, strict=strict):
         await cluster.sleep(30)
@@ -651,7 +659,8 @@ async def test_a_run_warns_if_a_deploy_cuts_off_a_cleanup_that_has_begun(cluster
             await run.resolve("repeat")
         await has_status(run, "cancelled")
     assert happened == ["cleaning up"]
-    assert "a part of its cleanup was skipped" in str((await run.info()).warnings)
+    (warning,) = (await run.info()).warnings
+    assert "a part of its cleanup was skipped" in warning
 
 
 async def in_added_block(agent):
@@ -659,26 +668,32 @@ async def in_added_block(agent):
         await think("same")
 
 
-@pytest.mark.parametrize("change", [in_added_block, heartbeat, background_wait])
+@pytest.mark.parametrize("change", [lambda _: think("same"), in_added_block, heartbeat, background_wait])
 @simulated()
 async def test_a_cleanup_that_has_begun_needs_no_decision_after_a_harmless_deploy(cluster, client, change):
-    run = await deployed_during_cleanup(cluster, client, before_cleanup(change))
+    run = await deployed_during_cleanup(client, before_cleanup(change))
     async with client.worker(deployed, strict=True):
         await has_refunded(run)
 
 
 @simulated()
 async def test_a_change_of_the_cancelled_step_itself_holds_no_cleanup(cluster, client):
+    async def has_stored_begin():
+        return [each async for each in client.agent("a").steps.list() if "spend" in each.name]
+
     body = before_cleanup(lambda _: think("same"), lambda _: spend("new", 1000 + (code.prompt == "new")))
-    run = await deployed_during_cleanup(cluster, client, body)
+    run = await deployed_during_cleanup(client, body, lambda _: poll(has_stored_begin, within_s=60, what="it begins"))
     async with client.worker(deployed, strict=True):
         await has_status(run, "cancelled")
     assert happened == ["cleaning up", "refunded"]
 
 
-@pytest.mark.parametrize(("seconds", "is_cut"), [(0.1, False), (20, False), (10 * SLOW_REPLAY_S, True)])
+@pytest.mark.parametrize(
+    ("prompt", "seconds", "is_cut"),
+    [("old", 20, False), ("new", 0.1, False), ("new", 20, False), ("new", 10 * SLOW_REPLAY_S, True)],
+)
 @simulated()
-async def test_a_task_gets_past_changed_steps_before_the_run_cancels_it(cluster, client, seconds, is_cut):
+async def test_a_task_gets_past_changed_steps_before_the_run_cancels_it(cluster, client, prompt, seconds, is_cut):
     async def rent(agent):
         await pay(7, "")
         for factor in (1, 2):
@@ -695,7 +710,7 @@ async def test_a_task_gets_past_changed_steps_before_the_run_cancels_it(cluster,
         await asyncio.gather(task, return_exceptions=True)
 
     run = await waiting(client, body)
-    code.prompt = "new"
+    code.prompt = prompt
     for message in ("stop", "end"):
         await client.agent("a").send(message)
     async with client.worker(deployed, strict=True):
@@ -719,7 +734,7 @@ async def test_a_run_warns_if_a_deploy_replaces_an_effect_of_its_cleanup(cluster
         await (refund_card() if code.prompt == "old" else send_voucher())
         await agent.sleep(30)
 
-    run = await deployed_during_cleanup(cluster, client, before_cleanup(lambda _: think("same"), cleanup=cleanup))
+    run = await deployed_during_cleanup(client, before_cleanup(lambda _: think("same"), cleanup=cleanup))
     code.prompt = prompt
     async with client.worker(deployed, strict=True):
         await has_status(run, "cancelled")
