@@ -47,8 +47,7 @@ class Retry:
         """Return the fields of a stored error that its retry reads. `as_raised` comes from `Cancellation.as_raised`."""
         failures = self._scope.failures
         fields: dict[str, JSON] = {"forget": [], STEP_AFTER: "", **failures.cleanups(error)}
-        if EFFECT_AFTER in fields and (fallbacks := failures.fallbacks(error)):
-            self._replay.divergence.note_fallbacks(self._replay.retries, fallbacks)
+        repeated: list[Failure] = []
         if not isinstance(error, GiveUp):
             ending = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
             if failures.has_replayed:
@@ -68,6 +67,8 @@ class Retry:
             fields["forget"] = [*self._replay.notes.drop(notes)]
             self._replay.after_error(self._scope).note_calls(notes)
             fields |= await self._children.that_ended(repeated)
+        if EFFECT_AFTER in fields and (fallbacks := failures.fallbacks(error, repeated)):
+            self._replay.divergence.note_fallbacks(self._replay.retries, fallbacks)
         return fields
 
     async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> list[str]:

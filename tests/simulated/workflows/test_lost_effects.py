@@ -184,6 +184,39 @@ async def test_a_retried_run_warns_if_a_deploy_passes_over_its_fallback(cluster,
     assert ["without asking for its stored call" in each for each in warnings] == [True] * skips_fallback
 
 
+@tallystick.workflow
+async def lenient(agent):
+    return await PROGRAM["body"](agent)
+
+
+@pytest.mark.parametrize("fallback", [by_card, by_wire])
+@pytest.mark.parametrize("workflow", [program, lenient])
+@pytest.mark.parametrize("is_retried", [False, True])
+@simulated()
+async def test_a_run_notices_that_a_deploy_replaces_its_fallback(cluster, client, is_retried, workflow, fallback):
+    async def body(agent):
+        try:
+            await declines()
+        except ValueError:
+            await PROGRAM["fallback"]()
+            await (fails_once("mail") if is_retried else agent.receive())
+
+    PROGRAM.update(body=body, fallback=by_card)
+    async with client.worker(workflow):
+        await has_status(run := await client.agent("a").start(workflow), "failed" if is_retried else "waiting")
+    PROGRAM["fallback"] = fallback
+    await (run.retry() if is_retried else client.agent("a").send("go on"))
+    is_stopped = fallback is by_wire and workflow is program
+    async with client.worker(workflow):
+        if is_stopped:
+            assert "by_card" in (await is_held(run)).detail
+            PROGRAM["fallback"] = by_card
+        await run.result(timeout_s=600)
+    pays_twice = fallback is by_wire and not is_stopped
+    assert [each for each in happened if each != "mail"] == ["card"] + ["wire"] * pays_twice
+    assert ["it has happened twice" in each for each in (await run.info()).warnings] == [True] * pays_twice
+
+
 @pytest.mark.parametrize("is_own_error", [True, False])
 @simulated()
 async def test_but_not_if_it_passes_over_the_cleanup_after_its_error(cluster, client, is_own_error):

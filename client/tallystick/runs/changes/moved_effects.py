@@ -2,7 +2,7 @@
 
 Steps, writes, children and turns don't find each other's stored calls. So a new effect counts as a possible repeat if
 the run had made an effect of another of these forms at the same place. So does a step at the place of another step,
-as when a deploy changes the provider of a payment.
+as when a deploy changes the provider of a payment, or the fallback for a stored error.
 """
 
 from __future__ import annotations
@@ -32,12 +32,16 @@ class MovedEffects:
         may_hold = replay.control and replay.divergence.is_strict and not replay.before_cancel
         if not may_hold:
             return []
-        if self._is_past_effects or replay.divergence.mix_ups.has_waited or call.caller.handling is not None:
+        if self._is_past_effects or replay.divergence.mix_ups.has_waited:
             return []
+        handling = call.caller.handling
+        if handling is not None and not (isinstance(handling, Exception) and root.failures.is_replayed(handling)):
+            return []  # No earlier execution has handled this error.
         candidates = replay.divergence.candidates
         ahead = [each for each in await candidates.unasked(root) if each.seq > replay.stored.asked_seq]
         ahead = [each for each in ahead if not replay.notes.follows_retried_failure(each.seq)]
-        effects = set(await candidates.unasked_effects(ahead, root, with_unmarked=True))
+        is_fallback = replay.divergence.fallback_test(replay.retries) if handling is not None else None
+        effects = set(await candidates.unasked_effects(ahead, root, with_unmarked=True, is_fallback=is_fallback))
         self._is_past_effects = not effects
         forms = [_form(root, function_in(each.inside)) for each in call.caller.scope.chain[1:]]
         form = "turn" if "turn" in forms else _form(root, call.label)

@@ -209,10 +209,18 @@ class Failures:
                 found[kind] = labels[0]
         return found
 
-    def fallbacks(self, error: BaseException) -> list[str]:
-        """Return the names of the scope's own effects that have handled other errors than this one and its causes."""
-        chain = {id(each) for each in self.chain(error)}
-        return [name for handled, name in self._in_handlers if id(handled) not in chain]
+    def fallbacks(self, error: BaseException, repeated: Iterable[Failure]) -> list[str]:
+        """Return the names of the scope's own effects in the handlers that a retry after this error enters again.
+
+        Args:
+            repeated: the failures whose calls that retry repeats. It raises the others again.
+        """
+        chain, ending = {id(each) for each in self.chain(error)}, set(repeated)
+        return [
+            name
+            for handled, name in self._in_handlers
+            if id(handled) not in chain or (self.is_of_calls(handled) and ending.isdisjoint(self._members_of(handled)))
+        ]
 
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool, call: Call | None = None) -> None:
         """Record the failure of a call."""
