@@ -52,6 +52,8 @@ class Call:
         contestants, all_contestants: those of `Agent.first` that it is made in, without and with those of outer steps.
         began: its mark in the order of its scope.
         is_kept: a person has given it the name of another call.
+        is_late: a new step has delayed its task, so its stored outcome may belong to a parallel one.
+        is_overtaken: a late call of a parallel task may have got the outcome of this one.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_returned: the function of its step has returned, though the result may not be stored yet.
         has_given_up: its step has raised `GiveUp`, so its effect hasn't happened.
@@ -101,6 +103,8 @@ class Call:
     all_contestants: tuple[Contestant, ...] = ()
     began: int = 0
     is_kept: bool = False
+    is_late: bool = False
+    is_overtaken: bool = False
     has_paused: bool = False
     has_returned: bool = False
     has_given_up: bool = False

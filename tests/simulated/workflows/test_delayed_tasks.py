@@ -14,6 +14,7 @@ from tests.simulated.workflows.test_deploys import (
     deployed,
     is_held,
 )
+from tests.simulated.workflows.test_lost_effects import fails_once
 
 pytestmark = pytest.mark.slow
 
@@ -52,9 +53,25 @@ def counting(counts):
     return in_two_tasks(add_one)
 
 
+async def retried_before_deploy(client, body):
+    async def after_outage(agent):
+        await fails_once("outage")
+        await body(agent)
+
+    code.body = after_outage
+    async with client.worker(deployed, strict=True):
+        await has_status(run := await client.agent("a").start(deployed), "failed")
+        await run.retry()
+        await has_status(run, "waiting")
+    await client.agent("a").send("go on")
+    code.prompt = "new"
+    return run
+
+
+@pytest.mark.parametrize("start", [before_deploy, retried_before_deploy])
 @simulated()
-async def test_a_strict_run_is_held_before_a_task_uses_the_mutex_of_another(cluster, client):
-    run = await before_deploy(client, counting(counts := [0]))
+async def test_a_strict_run_is_held_before_a_task_uses_the_mutex_of_another(cluster, client, start):
+    run = await start(client, counting(counts := [0]))
     async with client.worker(deployed, strict=True):
         await cluster.sleep(20)
         assert "may have taken the mutex" in (await is_held(run)).detail
@@ -92,11 +109,17 @@ async def sample():
     return "text"
 
 
+async def own_message(agent):
+    await agent.send("job")
+    await agent.receive()
+
+
 @pytest.mark.parametrize("prompt", ["old", "new"])
-@pytest.mark.parametrize("call", [lambda agent: agent.random_id(), lambda _: sample()])
+@pytest.mark.parametrize("start", [before_deploy, retried_before_deploy])
+@pytest.mark.parametrize("call", [lambda agent: agent.random_id(), lambda _: sample(), own_message])
 @simulated()
-async def test_a_run_warns_if_its_tasks_may_have_swapped_their_results(cluster, client, call, prompt):
-    run = await before_deploy(client, in_two_tasks(lambda agent, _: call(agent)))
+async def test_a_run_warns_if_its_tasks_may_have_swapped_their_results(cluster, client, call, start, prompt):
+    run = await start(client, in_two_tasks(lambda agent, _: call(agent)))
     code.prompt = prompt
     async with client.worker(deployed, strict=True):
         await run.result(timeout_s=200)

@@ -23,16 +23,9 @@ _WITH_OWN_OUTCOMES: Final = (RECEIVE, CLAIM_LABEL, "agent.random_id")
 
 
 class DelayedTasks:
-    """Follows the parallel tasks in one replay of a workflow.
-
-    Attributes:
-        late_entries: the names of the late calls that enter a block of `Agent.limit`.
-        overtaken_entries: those of the entries that have followed an equal late one of another task.
-    """
+    """Follows the parallel tasks in one replay of a workflow."""
 
     def __init__(self) -> None:
-        self.late_entries: Final[set[str]] = set()
-        self.overtaken_entries: Final[set[str]] = set()
         self._delayed: WeakSet[object] = WeakSet()
         self._late: dict[tuple[str, str], Moment] = {}
         """Where a late call was first made, by its digest and that of its other arguments."""
@@ -49,20 +42,20 @@ class DelayedTasks:
             return
         key = call.digest, call.given
         if (late := self._late.get(key)) and are_parallel(late, now):
-            if call.label == LIMIT:
-                self.overtaken_entries.add(call.name)
-            else:
+            call.is_overtaken = True
+            if call.label != LIMIT:
                 _warn(call)
-        if call.outcome_seq and (call.after_seq > call.outcome_seq or calling_task() in self._delayed):
+        # With any code, a retry makes new calls in front of those that were stored before it.
+        has_place = call.outcome_seq and not call.caller.scope.run.replay.notes.precedes_retry(call.outcome_seq)
+        if has_place and (call.after_seq > call.outcome_seq or calling_task() in self._delayed):
             self._late.setdefault(key, now)
-            if call.label == LIMIT:
-                self.late_entries.add(call.name)
+            call.is_late = True
 
 
 def _is_followed(call: Call) -> bool:
-    """A retry makes new calls in front of stored ones with any code, and a race stores whose calls are whose."""
+    """A race needs no check, since it stores whose calls are whose."""
     scope = call.caller.scope
-    return bool(scope.run.workflow) and is_parallel(scope) and not (scope.run.replay.retries or call.contestants)
+    return bool(scope.run.workflow) and is_parallel(scope) and not call.contestants
 
 
 def _warn(call: Call) -> None:

@@ -128,9 +128,8 @@ class LimitBlock:
             if call.has_outcome:
                 await find()
             is_lost = call.has_outcome and not permit.is_held and permit.cleanup_tasks is None
-            is_overtaken = not call.has_outcome and call.name in replay.delayed_tasks.overtaken_entries
-            permit.is_new = is_lost or is_overtaken or bool(inside)
-            permit.is_late = call.name in replay.delayed_tasks.late_entries
+            permit.is_new = is_lost or (call.is_overtaken and not call.has_outcome) or bool(inside)
+            permit.is_late = call.is_late
         except BaseException:
             permits.release(permit)
             raise

@@ -54,7 +54,7 @@ async def check_after_wait(call: Call, permit: Permit) -> None:
 
 
 async def _check_owner(call: Call, permit: Permit) -> None:
-    """Take the first call in a block. The task that it belongs to usually begins with a stored call or a wait."""
+    """Hold the run or warn if a delayed task begins a stored block with a new call, so that it may be another's."""
     replay, permit.is_late = call.caller.scope.run.replay, False
     if call.label in WAITS or replay.stored.get(call.name) or replay.before_cancel:
         return
