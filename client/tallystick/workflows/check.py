@@ -24,8 +24,9 @@ from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_adapters_marker, is_of_program, is_unmarked_effect
+from tallystick.runs.changes.lost_questions import asked_questions
 from tallystick.runs.changes.outdated_decisions import SKIPS_ANSWER
-from tallystick.runs.identity import CHILD, LIMIT, NAMED_STEP, STEP, WAITS
+from tallystick.runs.identity import ASK, CHILD, LIMIT, NAMED_STEP, STEP, WAITS
 from tallystick.runs.limits.limit_block import AROUND, entry_digest
 from tallystick.runs.limits.permits import Permit
 from tallystick.runs.log import AgentLog, StoredStep
@@ -241,6 +242,7 @@ class _DryExecution(Execution):
         unchecked = tuple(dict.fromkeys(each.short_name for each in others))
         has_turn_ahead = await self._has_turn_ahead()
         new_call = await self._new_call(or_wait=bool(repeated) or has_turn_ahead)
+        new_call = new_call or (ASK if self._replaces_question() else "")
         if new_call and has_turn_ahead and not (problem or repeated):
             problem = "a new call comes before a stored turn of an agent, which may get another input"
         if not (problem or repeated) and await self._replaces_step_before_question():
@@ -417,6 +419,14 @@ class _DryExecution(Execution):
         passed = [each for label in {*changed} for each in await self._replay.replaced_steps.passed(self._scope, label)]
         asked_seq = max((note.seq for note in self._replay.notes.of_kind(ASKED)), default=0)
         return any(each.seq < asked_seq for each in passed)
+
+    def _replaces_question(self) -> bool:
+        """Return whether the replay has stopped at a new question, and has yet to reach one that was asked."""
+        notes = self._replay.notes
+        asked = asked_questions(notes)
+        new = {each.name for each in self._new_calls() if each.label == ASK} - {each.call for each in asked}
+        due = (each for each, note in asked.items() if not notes.follows_retried_failure(note.seq))
+        return bool(new) and any(digest_of(each.outermost) not in self._scope.asked for each in due)
 
     async def _skips_declined_question(self) -> bool:
         outdated = self._replay.outdated

@@ -146,6 +146,19 @@ async def test_a_held_run_stays_held(cluster, client):
     assert (await run.info()).is_held
 
 
+@pytest.mark.parametrize("is_answered", [False, True])
+@pytest.mark.parametrize("own_id", [None, "refund"])
+@simulated()
+async def test_a_reworded_question_is_a_new_call(cluster, client, own_id, is_answered):
+    await waiting(client, lambda agent: agent.ask(code.prompt, id=own_id))
+    if is_answered:
+        await client.answer(await anext(client.questions()), value=True)
+    assert (await checked(client)).is_unchanged
+    code.prompt = "new"
+    result = await checked(client)
+    assert (result.new_call, result.is_safe) == ("ask", True)
+
+
 @simulated()
 async def test_a_retried_run_keeps_its_failure(cluster, client):
     code.body = lambda agent: agent.ask("Now?", timeout_s=1)

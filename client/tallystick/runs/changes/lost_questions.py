@@ -32,6 +32,11 @@ class Asked(NamedTuple):
     epoch: int
 
 
+def asked_questions(notes: Notes) -> dict[Asked, Note]:
+    """Return the questions that a workflow has noted. Those that 0.3.0 has asked are missing."""
+    return {Asked(**note.value["question"]): note for note in notes.of_kind(ASKED) if "question" in note.value}
+
+
 class Answer(NamedTuple):
     """A person's answer. Anything but yes counts as declining, since a text or an object may mean no."""
 
@@ -82,7 +87,7 @@ class SkippedQuestions:
                 self._left.pop(asked, None)
         if not self._left:
             return []
-        reached = (each for each in self._noted() if digest_of(each.outermost) in root.asked)
+        reached = (each for each in asked_questions(self._notes) if digest_of(each.outermost) in root.asked)
         answered = [each for each in reached if root.run.replay.has_result(each.call)]
         answered_epoch = max((each.epoch for each in answered), default=0)
         declined_epoch = max([each.epoch for each in answered if await self._was_declined(root, each)], default=0)
@@ -100,15 +105,10 @@ class SkippedQuestions:
         if self._is_loaded:
             return
         self._unnamed = await self._find_unnamed(root)
-        for asked, note in (self._unnamed | self._noted()).items():
+        for asked, note in (self._unnamed | asked_questions(self._notes)).items():
             if note.seq:
                 (self._after_errors if self._notes.follows_retried_failure(note.seq) else self._left)[asked] = note
         self._is_loaded = True
-
-    def _noted(self) -> dict[Asked, Note]:
-        return {
-            Asked(**note.value["question"]): note for note in self._notes.of_kind(ASKED) if "question" in note.value
-        }
 
     async def _find_unnamed(self, root: Scope) -> dict[Asked, Note]:
         """The notes of 0.3.0 are empty. Find their questions in the store, and give each a name for its call."""
