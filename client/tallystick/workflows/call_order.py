@@ -27,7 +27,12 @@ _COUNTED: Final = frozenset(
     {RECEIVE, SLEEP, FIRST, "agent.now", "agent.random_id", "agent.read", EDIT_CONTEXT, READ_CONTEXT}
 )
 """Equal calls of these have different outcomes, and only their order says which one is whose."""
-_WITHOUT_KEY: Final = (RECEIVE, "agent.read", LIMIT)
+_REMEDIES: Final = {
+    RECEIVE: "Call it in one of them",
+    "agent.read": "Call it in one of them",
+    LIMIT: "Put the sleeps and threads that come before the block into steps",
+}
+"""What to do about a refusal, for the calls that no `key` can set apart."""
 
 
 class CallOrder:
@@ -62,7 +67,7 @@ class CallOrder:
     def _check_counted(self, call: Call) -> None:
         own: object = POOL_TASK.get() or asyncio.current_task()
         if own in self._overtaken.get(call.digest, ()) or self._was_refused(call):
-            remedy = "Give each a `key`" if call.label not in _WITHOUT_KEY else "Call it in one of them"
+            remedy = _REMEDIES.get(call.label, "Give each a `key`")
             raise self._refusal(call, f"{remedy}, or move it into a step with arguments")
         others: list[object] = [each for each in list(call.caller.scope.run.threads) if each is not self._code]
         if not self._code.is_blocking and own is not self._code.main:
