@@ -330,8 +330,8 @@ class Cancellation:
         return self._earlier is not None
 
     @property
-    def seq(self) -> float:
-        """Where that is noted, or infinity if the code got the cancel only now, or at another place."""
+    def cleanup_seq(self) -> float:
+        """The seq after which the stored calls belong to the cleanup that this execution has replayed, or infinity."""
         return self._earlier.seq if self._earlier and not self.has_missed_place else math.inf
 
     def is_before_earlier_place(self, call: Call) -> bool:

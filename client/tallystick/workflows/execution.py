@@ -422,7 +422,7 @@ class Execution:
                 if self._stored.has_run_before:
                     self._cancelled_replay.warn_of_error(error)
                     with self.suspension.reaching_store():
-                        await self._replay.divergence.warn_of_unasked(scope, cancel_seq=self.cancellation.seq)
+                        await self._replay.divergence.warn_of_unasked(scope, cleanup_seq=self.cancellation.cleanup_seq)
                 if not self._cancelled_replay.has_warned_of_error:
                     self.control.skipped_cleanups.log_interruptions(self.agent[1], self.id)
                 return workflow_pb2.RUN_STATUS_CANCELLED, None

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterable
 from functools import cached_property
 from typing import Final
 
@@ -115,7 +116,7 @@ class Progress:
             )
 
     def misses_wait(self) -> bool:
-        """Do as `lacks_wait`, but leave out ended waits, and those at a block, inside which nothing had begun."""
+        """Return whether the code is neither in nor past one of the noted waits. A wait for a permit doesn't count."""
         return bool(self.waits and (self.waits - self._passed - Counter(self._open_places())).keys() - {LIMIT})
 
     def keep_waits(self) -> None:
@@ -175,7 +176,7 @@ class Progress:
         ended_seq = max([ended_seq, *(each.seq for each in (*timeouts, *notes.of_kind(WINNER)))])
         reached = Counter(each.label for each in self.open.values())
         for note in filter(None, (notes.get(BEGUN, key) for key in (self._key, self._key_without_effect))):
-            labels = Counter(each for each in note.value["waits"] if ":" not in each)  # The others are places.
+            labels = _labels_in(note.value["waits"])
             has_only_waits = labels.keys() <= EVENT_WAITS  # A call that was waiting for a permit may be the effect.
             if note.seq > ended_seq and has_only_waits and labels - reached:
                 return note
@@ -260,7 +261,7 @@ class Progress:
 
     @cached_property
     def _wait_count(self) -> int:
-        return sum(count for each, count in self.waits.items() if ":" not in each)  # The others are places.
+        return _labels_in(self.waits.elements()).total()
 
     @cached_property
     def _newest_seq(self) -> int:
@@ -285,6 +286,11 @@ class Progress:
         while calls and not calls[-1].is_unasked(self._scope):
             calls.pop()
         return calls[-1] if calls else None
+
+
+def _labels_in(waits: Iterable[str]) -> Counter[str]:
+    """Count the labels in a note about waits, without the places that it lists beside them."""
+    return Counter(each for each in waits if ":" not in each)
 
 
 def _last_seq(call: StoredCall) -> int:

@@ -323,25 +323,28 @@ class Divergence:
             if any(map(scope.asked.isdisjoint, note.value.get("unless_asked", ()))):
                 logger.warning("%s", note.value["warning"])
 
-    async def warn_of_unasked(self, scope: Scope, *, cancel_seq: float = 0) -> None:
+    async def warn_of_unasked(self, scope: Scope, *, cleanup_seq: float | None = None) -> None:
         """Warn if the run's function has ended without asking for a stored effect, whatever change has caused it.
 
         Args:
-            cancel_seq: if a cancel has ended it, where an earlier execution got that cancel; infinite if none did.
+            cleanup_seq: for a function that a cancel has ended, as in `Cancellation.cleanup_seq`.
         """
         unasked = await self.candidates.unasked(scope)
         # A workflow replays the errors that no retry has forgotten, so their handlers' effects may be fallbacks.
         is_workflow, is_fallback = bool(scope.run.workflow), self.fallback_test(scope.run.replay.retries)
 
+        def is_before_cleanup(stored: StoredCall) -> bool:
+            return cleanup_seq is not None and stored.seq < cleanup_seq
+
         def counts_in_handler(stored: StoredCall) -> bool:
-            return is_workflow and stored.seq > cancel_seq and is_fallback(stored)
+            return is_workflow and not is_before_cleanup(stored) and is_fallback(stored)
 
         effects = await self.candidates.unasked_effects(
             unasked, scope, with_unmarked=is_workflow, is_fallback=counts_in_handler
         )
         effects += await self.candidates.passed_by_loops(scope)
         if left := [each for each in effects if await self.candidates.may_have_happened(each)]:
-            is_cut = any(each.seq < cancel_seq for each in left)
+            is_cut = any(map(is_before_cleanup, left))
             warning = (
                 f"a run of agent {self._agent} has ended without asking for its stored call of "
                 f"{', '.join(sorted({each.label for each in left}))}. {_NO_CLEANUP if is_cut else _TWICE}. "
@@ -349,7 +352,7 @@ class Divergence:
             )
             logger.warning("%s", warning)
             self._notes.add_warning(left[0].id, warning)
-        if not (cancel_seq or self.mixed_up):
+        if cleanup_seq is None and not self.mixed_up:
             for each in await self.mix_ups.left_over([each for each in unasked if not self.follows_failure(each)]):
                 self._notes.warn(_LEFT_OVER.format(each.label))
                 self.mixed_up.append(each)
