@@ -125,9 +125,9 @@ def circle_at(name: str) -> Conflict:
     """Return the error for a call that could never get a permit."""
     return Conflict(
         f"this call would wait forever for limit {name!r}, since all its holders wait for this call or for each other. "
-        "Don't nest a limit within itself, and always nest limits and keys in the same order. In a step or a plain "
-        "run, a task counts as part of its block, so start a background task before or after the block. In a graph, "
-        "read a model's stream to its end before the next call",
+        "Don't nest a limit within itself, and always nest limits and keys in the same order. A thread counts as part "
+        "of its block, and so does a task in a step or a plain run, so start a background task before or after the "
+        "block. In a graph, read a model's stream to its end before the next call",
         reason=Reason.RUN_CIRCLE,
     )
 

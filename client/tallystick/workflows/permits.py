@@ -132,6 +132,8 @@ class WorkflowPermits(Permits):
     async def _let_blocks_end(self, permit: Permit, call: Call, /) -> bool:
         if call.caller.scope.inside or call in self.state_turns:
             return False
+        if call.caller.is_thread and self._run.is_async_workflow:  # Nothing shows whether the block awaits that thread.
+            return False
         blocks = [each for each in permit.around if each.owner is self and each.task is not asyncio.current_task()]
         for block in reversed([each for each in blocks if each.queue == permit.queue] or blocks):
             if block.is_held:

@@ -419,3 +419,18 @@ async def test_a_cancelled_block_keeps_its_permit_while_a_step_works_on_a_thread
         finally:
             _may_end.set()
         assert await other.result()
+
+
+@tallystick.workflow
+async def nesting(agent, has_own_pool):
+    with agent.executor(1) as pool:
+        async with agent.limit(MUTEX):
+            await (asyncio.wrap_future(pool.submit(exclusive, 1)) if has_own_pool else asyncio.to_thread(exclusive, 1))
+
+
+@pytest.mark.parametrize("has_own_pool", [False, True])
+async def test_a_thread_is_refused_the_permit_that_its_block_holds(tmp_path, has_own_pool):
+    async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(nesting):
+        run = await client.agent("a").start(nesting, has_own_pool)
+        with pytest.raises(tallystick.Conflict, match="wait forever"):
+            await run.result(timeout_s=WITHIN_S)
