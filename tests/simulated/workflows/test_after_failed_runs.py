@@ -296,6 +296,9 @@ async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cl
         await has_status(run := await client.agent("a").start(ships, cleanup), "failed")
         happened.append("mended")
         await run.retry()
+        if cleanup == "lost reply":  # The retry was to continue with the refund, which may have happened.
+            assert "refund_without_reply" in (await is_held(run)).detail
+            await run.resolve("repeat")
         await run.result(timeout_s=60)
     assert "still counts them as done" in caplog.text
     assert ("hasn't called" in str((await run.info()).warnings)) == (cleanup == "notice")
