@@ -56,6 +56,7 @@ class Call:
         is_overtaken: a late call of a parallel task may have got the outcome of this one.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_returned: the function of its step has returned, though the result may not be stored yet.
+        has_used_key: `Scope.has_used_key` was true for one of its attempts in this execution.
         has_given_up: its step has raised `GiveUp`, so its effect hasn't happened.
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
         to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
@@ -107,6 +108,7 @@ class Call:
     is_overtaken: bool = False
     has_paused: bool = False
     has_returned: bool = False
+    has_used_key: bool = False
     has_given_up: bool = False
     has_raised_cancel: bool = False
     attempts: int = 0

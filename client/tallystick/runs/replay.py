@@ -91,6 +91,7 @@ from tallystick.runs.retries.failed_calls import (
 )
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, replaces_cancel
 from tallystick.runs.retries.handled_failures import read_later_calls
+from tallystick.runs.retries.unknown_outcomes import UnknownOutcomes
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
@@ -210,6 +211,7 @@ class Replay:
         self.outdated: Final = OutdatedDecisions(self)
         self.added_effects: Final = AddedEffects(self)
         self.delayed_tasks: Final = DelayedTasks()
+        self.unknown_outcomes: Final = UnknownOutcomes(self.notes)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.is_replay = False
@@ -363,6 +365,8 @@ class Replay:
                 await self.outdated.check_target(call)
             elif call.given or self.divergence.kept:
                 await self.divergence.check_result_is_own(call)
+            if is_new and not call.is_kept:
+                self.unknown_outcomes.check_new_call(call)
             if call.label in READS and call.has_outcome:
                 await self.divergence.check_read(call)
             if call.step and call.step.step.on_admitted:
@@ -431,6 +435,7 @@ class Replay:
                 if isinstance(error, Exception):
                     await forget_inner_failures(call)
                 return  # The code has left this call behind.
+            self.unknown_outcomes.call_was_made(call, error)
             if isinstance(error, Exception) or (error is not None and call.has_raised_cancel):
                 await store_failure(call, error)
             if call.caller.is_thread:
@@ -725,6 +730,8 @@ class Replay:
             elif not call.label.startswith("graph."):
                 forget_after_cancel(inner)
             raise
+        finally:
+            call.has_used_key |= inner.has_used_key
         self.warn_if_past_cancel(inner)
         return result
 

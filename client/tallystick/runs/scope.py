@@ -156,6 +156,11 @@ class Scope:
         """Whether its code is known to have got its own effect key, in this attempt or in an earlier one."""
         return bool(self.effect_key or self.has_read_key or (self.had_key and self.had_key()))
 
+    @property
+    def has_used_key(self) -> bool:
+        """Whether it or a step inside it has used an effect key that another call of its function wouldn't get."""
+        return self.has_taken_key or self.failures.has_keyed_effect
+
     def record_call(self, name: str) -> None:
         """Record that the code has asked for the call with this name."""
         call_id = digest_of(name)

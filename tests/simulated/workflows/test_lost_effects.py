@@ -153,6 +153,108 @@ async def test_a_run_warns_if_it_hides_the_error_of_a_fallback_that_may_have_pai
     assert ["but may have taken effect" in each for each in warnings] == [True] * (not gives_up)
 
 
+NEW_KEY = "That call gets another key"
+
+
+async def answer_of_bank(order):
+    happened.append(order)
+    if len(happened) == 1:
+        await PROGRAM["outage"]()
+
+
+@tallystick.step(attempts=1)
+async def charge(order, *, effect_key):
+    await answer_of_bank(order)
+
+
+@tallystick.step(attempts=1)
+async def charge_with_own_key(order):
+    assert tallystick.current_run().effect_key
+    await answer_of_bank(order)
+
+
+@tallystick.step(attempts=1)
+async def charge_in_step(order):
+    await charge(order)
+
+
+@tallystick.step(attempts=1)
+async def fail_after_charge(order):
+    await reserve()
+    await answer_of_bank(order)
+
+
+@tallystick.step
+async def reserve(*, effect_key):
+    pass
+
+
+@tallystick.step
+async def catch_failed_charge(order):
+    with suppress(ConnectionError):
+        await charge(order)
+
+
+async def lost_reply():
+    raise ConnectionError
+
+
+async def refusal():
+    raise tallystick.GiveUp(ConnectionError())
+
+
+async def warnings_of_two_charges(client, step, outage, orders=(7, 7), pause_s=3600):
+    async def body(agent):
+        for order in orders:
+            with suppress(ConnectionError, tallystick.GiveUp):
+                await step(order)
+            await agent.sleep(pause_s)
+
+    PROGRAM.update(body=body, outage=outage)
+    async with client.worker(program):
+        await (run := await client.agent("a").start(program)).result(timeout_s=4 * 3600)
+    assert happened == [*orders]
+    return (await run.info()).warnings
+
+
+@pytest.mark.parametrize("pause_s", [0, 3600])
+@pytest.mark.parametrize("step", [charge, charge_with_own_key, charge_in_step, fail_after_charge, catch_failed_charge])
+@simulated()
+async def test_a_run_warns_if_its_own_loop_repeats_a_failed_effect(cluster, client, step, pause_s):
+    (warning,) = await warnings_of_two_charges(client, step, lost_reply, pause_s=pause_s)
+    assert NEW_KEY in warning
+
+
+@simulated()
+async def test_or_one_that_a_step_has_given_too_little_time(cluster, client):
+    @tallystick.step
+    async def impatient(order):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(charge(order), 5)
+
+    assert [NEW_KEY in each for each in await warnings_of_two_charges(client, impatient, asyncio.Future)] == [True]
+
+
+@pytest.mark.parametrize(("outage", "orders"), [(nothing, (7, 7)), (refusal, (7, 7)), (lost_reply, (7, 8))])
+@simulated()
+async def test_but_not_if_the_outcome_is_known_or_the_call_differs(cluster, client, outage, orders):
+    assert await warnings_of_two_charges(client, charge, outage, orders) == ()
+
+
+@simulated()
+async def test_a_retry_settles_the_outcome_of_a_failed_effect(cluster, client):
+    async def body(_agent):
+        await charge(7)
+        await charge(7)
+
+    PROGRAM["outage"] = lost_reply
+    await warnings_of(client, body, "failed")
+    async with client.worker(program):
+        await (run := await client.agent("a").start(program, id="run")).retry()
+        await has_status(run, "done")
+    assert (happened, (await run.info()).warnings) == ([7, 7, 7], ())
+
+
 @tallystick.step(attempts=1)
 async def fails_once(name):
     if name not in happened:

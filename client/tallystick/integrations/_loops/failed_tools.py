@@ -6,11 +6,6 @@ from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.scope import Scope
 
 
-def has_used_key(tool: Scope) -> bool:
-    """Return whether a tool has used an effect key that another call of that tool wouldn't get."""
-    return tool.has_taken_key or tool.failures.has_keyed_effect
-
-
 def warn_of_new_key(scope: Scope, name: str, how_to_fail: str = "") -> None:
     """Give the run a warning for such a tool. `how_to_fail` names the framework's option for that."""
     scope.run.warn(
@@ -22,7 +17,7 @@ def warn_of_new_key(scope: Scope, name: str, how_to_fail: str = "") -> None:
 
 async def end_failed_tool(tool: Scope, name: str, *, ends_turn: bool = False, how_to_fail: str = "") -> None:
     """Warn about its key, and keep its permit while its threads are still at work, as a failed step would."""
-    if has_used_key(tool) and not ends_turn:
+    if tool.has_used_key and not ends_turn:
         warn_of_new_key(tool, name, how_to_fail)
     if (around := AROUND.get()) and around[-1].name == tool.inside:
         await around[-1].owner.wait_for_threads()

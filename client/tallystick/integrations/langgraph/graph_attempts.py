@@ -6,7 +6,7 @@ from langgraph.errors import GraphBubbleUp
 
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loops.errors import is_cancelled
-from tallystick.integrations._loops.failed_tools import has_used_key, warn_of_new_key
+from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.identity import READS, WAITS
 from tallystick.runs.notes import BEGUN
@@ -24,7 +24,7 @@ def record_tool_end(part: Part, error: BaseException | None) -> None:
             part.parent.failed_with_keys.pop(part.request, None)
         elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
             part.parent.failed_tools.setdefault(part.label, False)
-            if has_used_key(part.scope):
+            if part.scope.has_used_key:
                 part.parent.failed_with_keys[part.request] = part.label
     for label in [*part.failed_with_keys.values()] if error is None else ():  # It has handled those errors.
         warn_of_new_key(part.scope, label.removeprefix("tool/"))

@@ -40,7 +40,7 @@ from tallystick.integrations._loops.cut_calls import (
     write_notes_soon,
 )
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
-from tallystick.integrations._loops.failed_tools import has_used_key, warn_of_new_key
+from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error, was_asked_too_late
 from tallystick.integrations._loops.moved_keys import check_first_key
@@ -453,7 +453,7 @@ class GraphTasks(BaseCallbackHandler):
         part = self._open.get(run_id)
         if part and self.permits and self.permits.has_missed(run_id):
             raise Invalid(f"{part.label} has blocked the event loop, so it couldn't wait for its limit. Use ainvoke")
-        if part and isinstance(output, ToolMessage) and output.status == "error" and has_used_key(part.scope):
+        if part and isinstance(output, ToolMessage) and output.status == "error" and part.scope.has_used_key:
             warn_of_new_key(part.scope, part.label.removeprefix("tool/"))
         self._end(run_id, None)
         if not part and running_loop() is None and (self._was_cut or is_cancelled(self._root.scope)):

@@ -1,0 +1,67 @@
+"""Notice that code answers the error or timeout of an effect with an equal call, which gets another effect key.
+
+The first call may have taken effect before it failed. A note records it, since no replay enters a finished tool or step
+that has caught its error. `races/loose_ends.py` does the same for the calls that `Agent.first` cancels.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cached_property
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.call import Call
+from tallystick.runs.changes.candidates import is_of_program
+from tallystick.runs.notes import BEGUN, Notes
+
+_FIELD: Final = "unknown_outcome"
+
+
+class UnknownOutcomes:
+    """Follows the steps of one run that have used an effect key and have then ended without a result."""
+
+    def __init__(self, notes: Notes) -> None:
+        self._notes = notes
+        self._reported: set[str] = set()
+        """The names of the calls that have led to a warning, so that the calls inside them need none."""
+
+    @cached_property
+    def _labels(self) -> set[str]:
+        """Only calls of these steps are compared, since a digest of large arguments takes time."""
+        return {note.value[_FIELD] for note in self._notes.of_kind(BEGUN) if _FIELD in note.value}
+
+    def call_was_made(self, call: Call, error: BaseException | None) -> None:
+        """Note a call whose effect is in doubt, or withdraw its note once another attempt has settled that."""
+        if not (call.step and call.has_used_key and is_of_program(call.caller.scope, call.label)):
+            return
+        if error is None or call.has_given_up:
+            note = self._notes.get(BEGUN, _key_of(call)) if call.label in self._labels else None
+            if note and note.value["call"] == call.name:
+                self._notes.withdraw([note])
+        elif isinstance(error, Exception | asyncio.CancelledError) and not call.is_in_loser:
+            self._labels.add(call.label)
+            if self._notes.get(BEGUN, key := _key_of(call)) is None:
+                self._notes.add(BEGUN, key, {_FIELD: call.label, "call": call.name})
+
+    def check_new_call(self, call: Call) -> None:
+        """Warn if a call that no execution has begun equals a noted one."""
+        if not (call.step and call.label in self._labels):
+            return
+        note = self._notes.get(BEGUN, _key_of(call))
+        if note is None or note.value["call"] == call.name:
+            return
+        self._reported.add(call.name)
+        if self._reported.isdisjoint(each.inside for each in call.caller.scope.chain):
+            self._notes.warn(
+                f"step {call.label} has failed or timed out after it had used an effect key, and is now called again "
+                "with the same arguments. That call gets another key, so check whether the effect has happened twice. "
+                "To keep the key, give the step more attempts or once_per. If it has surely had no effect, let it "
+                "raise GiveUp"
+            )
+
+
+def _key_of(call: Call) -> str:
+    """Unlike the digest of a call, this doesn't depend on the tool or step around it."""
+    arguments = call.step.identity if call.step and call.step.identity else call.given
+    return digest_of([_FIELD, call.label, arguments, call.owner])
