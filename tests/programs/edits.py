@@ -60,16 +60,22 @@ def check_repeats(program: Block, world: World, *, is_workflow: bool) -> None:
                 raise Broken(f"strict: {site} happened twice")
 
 
-def is_due_refusal(error: BaseException | None, earlier: Block, program: Block) -> bool:
-    """Return whether a strict run has refused an edit that moves an effect of a step in front of its question."""
-    is_refusal = isinstance(error, Invalid) and "no longer reaches the question" in str(error)
-    return is_refusal and bool(_effects_before_questions(program) - _effects_before_questions(earlier))
+def is_due_refusal(error: BaseException | None, earlier: Block, program: Block, world: World) -> bool:
+    """Return whether a strict run has rightly refused an edit that moves a call of a step in front of its question.
+
+    That call must be an effect, or have failed, so that its error has led past the question.
+    """
+    if not (isinstance(error, Invalid) and "no longer reaches the question" in str(error)):
+        return False
+    moved = _calls_before_questions(program) - _calls_before_questions(earlier)
+    failed = {site.partition(".")[0] for site, effects in world.effects.items() if effects[-1].has_failed}
+    return any(kind in _EFFECTS or f"s{number}" in failed for kind, number, _ in moved)
 
 
-def _effects_before_questions(program: Block) -> set[tuple[int, int]]:
+def _calls_before_questions(program: Block) -> set[tuple[str, int, int]]:
     steps = (each for each in _statements(program) if each.kind == "nested")
     pairs = (pair for step in steps for pair in combinations(_statements(step.blocks[0]), 2))
-    return {(one.number, other.number) for one, other in pairs if one.kind in _EFFECTS and other.kind.startswith("ask")}
+    return {(one.kind, one.number, other.number) for one, other in pairs if other.kind.startswith("ask")}
 
 
 def _statements(block: Block) -> Iterator[Statement]:

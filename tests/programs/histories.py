@@ -172,7 +172,7 @@ class _Histories:
                 await client.agent(AGENT).start(workflow, id=RUN_ID)
             for _ in range(_STARTS_MOST):
                 process, error = await self._start(_body(program), dies_at, kind)
-                if not (isinstance(error, RunCancelled | None) or is_due_refusal(error, first, program)):
+                if not (isinstance(error, RunCancelled | None) or is_due_refusal(error, first, program, self._world)):
                     raise Broken(f"error: the run raised {error!r}")
                 check_repeats(first, self._world, is_workflow=is_workflow)
                 await asyncio.sleep(_LANDING_S)
