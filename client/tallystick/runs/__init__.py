@@ -23,7 +23,7 @@ Read `replay.py` first: it has the path that every call takes. The other modules
     its questions   asking, questions, tool_questions
     continuing it   identity (stored names), stored_calls, lasting, equal_calls, equal_questions, notes,
                     recorded_arguments
-    after an error  stored_errors, retries/
+    after an error  stored_errors, error_classes, retries/
     changed code    changes/
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn

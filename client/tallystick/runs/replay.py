@@ -178,6 +178,7 @@ class Replay:
         control: None for a run that is no workflow.
         before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
         retries: how often a workflow's run has been retried.
+        error_problem: the warning about a stored error that may have come back with another class, or "".
         is_replay: an earlier execution has stored a call or a note.
         made_labels: those of the calls that this execution has begun, since they had no stored outcome.
         permits: None until the code uses a limit.
@@ -214,6 +215,7 @@ class Replay:
         self.unknown_outcomes: Final = UnknownOutcomes(self.notes)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
+        self.error_problem = ""
         self.is_replay = False
         self.made_labels: Final[set[str]] = set()
         self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()

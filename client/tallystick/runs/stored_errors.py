@@ -1,8 +1,7 @@
 """Store an exception as JSON, and rebuild it for a continued run.
 
-Nothing is pickled or imported, and no `__init__` runs: an error comes back as the nearest of its classes that this
-process already has. What could not be stored raises `Invalid` when it is read, so that the code never decides by a
-wrong value.
+Nothing is pickled or imported, and no `__init__` runs: an error comes back with those of its classes that this process
+already has. What could not be stored raises `Invalid` when it is read, so that the code never decides by a wrong value.
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
+from tallystick.runs.error_classes import class_name, error_classes, find_class, namesake, stand_in, twin, why_uncertain
 from tallystick.runs.hidden_fields import content_hash
 from tallystick.runs.identity import module_name
 from tallystick.runs.json_conversion import Types
@@ -36,7 +36,13 @@ VALUE_BYTES: Final = 64 * 1024
 """Maximum size of the message of a remembered error, and of each of its arguments and attributes, as JSON text."""
 
 PARTS: Final = 200
-"""Maximum number of the attributes of a remembered error or of an object in it, and of the members of a group."""
+"""Maximum number of the attributes of a remembered error or of an object in it, and of an inner group's members."""
+
+MEMBERS: Final = 2000
+"""Maximum number of the members of a remembered error that is a group."""
+
+_LINKS: Final = 10
+"""This many of the errors that have led to a remembered one are stored with it."""
 
 _DEPTH: Final = 3
 """How deep the causes and attributes of errors within errors are followed."""
@@ -85,12 +91,14 @@ _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
 
 def stored_error(error: BaseException) -> dict[str, Any]:
     """Return what `rebuilt_error` needs, in a form that the nodes accept."""
-    whole = _stored_error(error, 0)
+    whole = _stored_error(error, 0, _LINKS)
     if len(dumps(whole)) <= _ERROR_BYTES:
         return whole
     if "members" not in whole:
         return _outline(whole)
-    return _outline(whole) | {"members": [_outline(_stored_error(each, _DEPTH)) for each in _chosen(_leaves(error))]}
+    leaves = _leaves(error)
+    members = [_outline(_stored_error(each, _DEPTH)) for each in _chosen(leaves, PARTS)]
+    return _outline(whole) | {"members": members, "omitted": len(leaves) - len(members)}
 
 
 def _outline(stored: dict[str, Any]) -> dict[str, Any]:
@@ -105,23 +113,28 @@ def _outline(stored: dict[str, Any]) -> dict[str, Any]:
     return kept | {"args": args, "attributes": attributes}
 
 
-def _stored_error(error: BaseException, depth: int) -> dict[str, Any]:
-    classes = [_class_name(each) for each in type(error).__mro__ if issubclass(each, BaseException)]
+def _stored_error(error: BaseException, depth: int, links: int = 0) -> dict[str, Any]:
+    """Store an error with this many of those that have led to it. Without `links`, only its first causes count."""
+    classes = error_classes(type(error))
     stored: dict[str, Any] = {
         # Workers of 0.3.0 rebuild only an `Exception`, also as a cause. Later ones stop at `BaseException`.
-        "classes": classes if isinstance(error, Exception) else [*classes, _class_name(Exception)],
+        "classes": classes if isinstance(error, Exception) else [*classes, class_name(Exception)],
         "message": _message(error),
         "args": [_stored(each, depth) for each in error.args[:PARTS]],
         "attributes": {name: _stored_field(name, value, depth) for name, value in islice(_fields(error), PARTS)},
     }
-    if script := next((module_name(each) for each in type(error).__mro__ if _class_name(each)[0] == "__main__"), ""):
+    if script := next((module_name(each) for each in type(error).__mro__ if class_name(each)[0] == "__main__"), ""):
         stored["script"] = script
     if isinstance(error, BaseExceptionGroup):
         members = error.exceptions if depth < _GROUP_DEPTH else _leaves(error)
-        stored["members"] = [_stored_error(each, depth + 1) for each in _chosen(members)]
-    if error.__cause__ is not None and depth < _DEPTH:
-        stored["cause"] = _stored_error(error.__cause__, depth + 1)
-    if _class_name(type(error)) == _PYDANTIC:
+        stored["members"] = [_stored_error(each, depth + 1) for each in _chosen(members, PARTS if depth else MEMBERS)]
+        if omitted := len(members) - len(stored["members"]):
+            stored["omitted"] = omitted
+    if error.__cause__ is not None and (links or depth < _DEPTH):
+        stored["cause"] = _stored_error(error.__cause__, depth + 1, max(0, links - 1))
+    elif error.__context__ is not None and links and not error.__suppress_context__:
+        stored["context"] = _stored_error(error.__context__, depth + 1, links - 1)
+    if class_name(type(error)) == _PYDANTIC:
         stored["validation"] = _stored_validation(error)
     return stored
 
@@ -140,46 +153,73 @@ def stored_error_text(stored: object) -> str:
     return ""
 
 
-def rebuilt_error(stored: dict[str, Any], note: str = "") -> Exception:
+def rebuilt_error(stored: dict[str, Any], note: str = "", *, keeps_names: bool = False) -> Exception:
     """Return an exception that behaves like the one that ended a call or a run. This succeeds for every stored error.
 
     Args:
         note: is added to the error's own notes.
+        keeps_names: a class that this process lacks is replaced by an empty one with its name, and not by its base.
     """
-    return cast("Exception", _any_error(stored, note))  # Only its causes and parts can be of another kind.
+    # Only its causes and parts can be of another kind.
+    return cast("Exception", _any_error(stored, note, keeps_names=keeps_names))
 
 
-def _any_error(stored: dict[str, Any], note: str = "") -> BaseException:
-    members = [_any_error(each) for each in stored.get("members", ())]
+def class_warning(stored: dict[str, Any]) -> str:
+    """Return a warning if a rebuilt error or one of its members may have another class than it had, or else ""."""
+    for each in {repr(each["classes"]): each for each in _with_members(stored)}.values():
+        if why := why_uncertain(each["classes"], each.get("script", "")):
+            return (
+                f"a replay raises a stored {'.'.join(each['classes'][0])}, but {why}, so an `except` that names it may "
+                "be passed over. Check which way the run has taken. Keep such a class importable under its old name. "
+                "If a library makes it at run time, catch it inside the step"
+            )
+    return ""
+
+
+def size_warning(stored: dict[str, Any]) -> str:
+    """Return a warning if a group was too large to be stored with all its members, or else ""."""
+    omitted = sum(each.get("omitted", 0) for each in _with_members(stored))
+    return (
+        f"a stored group of errors lacks {omitted} of its members, since it was too large. If the code goes through "
+        "them, check what it has missed. Return the failed items as a result instead"
+        if omitted
+        else ""
+    )
+
+
+def _with_members(stored: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    yield stored
+    for each in stored.get("members", ()):
+        yield from _with_members(each)
+
+
+def _any_error(stored: dict[str, Any], note: str = "", *, keeps_names: bool = False) -> BaseException:
+    members = [_any_error(each, keeps_names=keeps_names) for each in stored.get("members", ())]
     script = stored.get("script", "")
     fields = {name: _rebuilt(value, name, script) for name, value in stored["attributes"].items()}
     if "members" not in stored:
         fields["args"] = tuple(_rebuilt(each, "an argument", script) for each in stored["args"])
-    if "cause" in stored:
-        fields["__cause__"] = _any_error(stored["cause"])
+    for link in ("cause", "context"):
+        if link in stored:
+            fields[f"__{link}__"] = _any_error(stored[link], keeps_names=keeps_names)
     notes = fields.pop("__notes__", None)  # `add_note` and tracebacks need a list here.
     if notes := [*(notes if isinstance(notes, list) else ()), *([note] if note else ())]:
         fields["__notes__"] = notes
+    if keeps_names and find_class(stored["classes"][0], BaseException, script) is None:
+        with suppress(Exception):  # Its bases may allow no subclass.
+            return _error_of(stand_in(stored["classes"], script), stored, members, fields)
     for names in stored["classes"]:
         with suppress(Exception):  # This class can't be made without its `__init__`, so the next one is tried.
-            if (kind := _find_class(names, BaseException, script)) is not None:
-                return _error_of(_namesake(kind, stored["classes"]), stored, members, fields)
+            if (kind := find_class(names, BaseException, script)) is not None:
+                return _error_of(namesake(kind, stored["classes"]), stored, members, fields)
     return _error_of(Exception, stored, members, fields)
-
-
-def _namesake(kind: type[BaseException], classes: list[list[str]]) -> type[BaseException]:
-    """Return the class, or its subclass with the stored bases. Pydantic AI gives subclasses the name of their base."""
-    for each in type.__subclasses__(kind):
-        if [_class_name(base) for base in each.__mro__ if issubclass(base, BaseException)] == classes:
-            return each if _class_name(each) == _class_name(kind) and not issubclass(each, _Unannounced) else kind
-    return kind
 
 
 def _error_of(
     kind: type[BaseException], stored: dict[str, Any], members: list[BaseException], fields: dict[str, object]
 ) -> BaseException:
     """Return an error of a class, or of a subclass if the class's `__str__` needs something that wasn't kept."""
-    if _class_name(kind) == _PYDANTIC:
+    if class_name(kind) == _PYDANTIC:
         return _with_fields(_rebuilt_validation(kind, stored["validation"], stored["message"]), fields)
     error = _with_fields(_new(kind, stored, members), fields)
     unfreeze(error)
@@ -190,7 +230,7 @@ def _error_of(
         if is_printable and (_clipped(str(error)) == message or not isinstance(message, str)):  # It was redacted.
             return error
     with suppress(Exception):  # Some classes of extension modules take no subclasses.
-        return _with_fields(_new(_twin(type(error), __str__=lambda _: str(message)), stored, members), fields)
+        return _with_fields(_new(twin(type(error), __str__=lambda _: str(message)), stored, members), fields)
     return error
 
 
@@ -200,23 +240,7 @@ def unfreeze(error: BaseException) -> None:
         error.__traceback__ = error.__traceback__
     except (AttributeError, TypeError):
         with suppress(TypeError):
-            object.__setattr__(error, "__class__", _twin(type(error), __setattr__=BaseException.__setattr__))
-
-
-def _twin(kind: type, **methods: object) -> type:
-    """Return a subclass with the same names."""
-    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    bases = (kind,) if issubclass(kind, _Unannounced) else (_Unannounced, kind)
-    return type(kind.__name__, bases, {"__slots__": (), **names, **methods})
-
-
-class _Unannounced:
-    """A base that keeps the other bases from hearing of a subclass, which they might register or refuse."""
-
-    __slots__ = ()
-
-    def __init_subclass__(cls) -> None:
-        pass
+            object.__setattr__(error, "__class__", twin(type(error), __setattr__=BaseException.__setattr__))
 
 
 def _with_fields(error: BaseException, fields: dict[str, object]) -> BaseException:
@@ -226,13 +250,13 @@ def _with_fields(error: BaseException, fields: dict[str, object]) -> BaseExcepti
     return error
 
 
-def _chosen(members: Sequence[BaseException]) -> list[BaseException]:
-    """Return at most `PARTS` members in their order. The first of each class is preferred, for `except*`."""
-    if len(members) <= PARTS:
+def _chosen(members: Sequence[BaseException], most: int) -> list[BaseException]:
+    """Return at most this many members in their order. The first of each class is preferred, for `except*`."""
+    if len(members) <= most:
         return list(members)
     firsts = {frozenset(map(type, _leaves(each))): index for index, each in reversed(list(enumerate(members)))}
     indexes = dict.fromkeys([*sorted(firsts.values()), *range(len(members))])
-    return [members[index] for index in sorted(islice(indexes, PARTS))]
+    return [members[index] for index in sorted(islice(indexes, most))]
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
@@ -376,7 +400,7 @@ def _described(value: object, depth: int) -> list[Any]:
     if isinstance(value, _Remains):  # A parent has raised the error of its child again.
         return value.__stored__
     if isinstance(value, enum.Enum) and _is_json(value.value):
-        return ["enum", _class_name(type(value)), value.value]
+        return ["enum", class_name(type(value)), value.value]
     if _is_json(value):
         return ["json", value]
     if type(value) in _FROM_TEXT and type(getattr(value, "tzinfo", None)) in (NoneType, timezone):
@@ -386,7 +410,7 @@ def _described(value: object, depth: int) -> list[Any]:
     if type(value) is timedelta:
         return ["duration", value.days, value.seconds, value.microseconds]
     if isinstance(value, type):
-        return ["class", _class_name(value), module_name(value)]
+        return ["class", class_name(value), module_name(value)]
     if depth >= _DEPTH:
         return ["lost"]
     if whole := _whole_container(value, depth):
@@ -403,7 +427,7 @@ def _described(value: object, depth: int) -> list[Any]:
     others = [name for name in sorted({*dir(value), *fields} - kept.keys()) if _is_name(name) and name[:1] != "_"]
     is_record = names is not None and fields.keys() == set(names)
     is_whole = is_record and fields == kept and not _has_private_fields(value)
-    kept[_CLASS] = ["json", [*_class_name(kind), module_name(kind), is_whole]]  # 0.3.0 takes it for a field.
+    kept[_CLASS] = ["json", [*class_name(kind), module_name(kind), is_whole]]  # 0.3.0 takes it for a field.
     if is_model(value):
         kept[_CLASS][1].append([name for name in fields if name not in cast("Any", value).model_fields_set])
     if names is not None and not is_whole and (as_result := _as_result(value)):
@@ -469,7 +493,7 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
             return value
         case ["enum", names, value]:
             with suppress(Exception):  # The enum may have lost this member.
-                return value if (kind := _find_class(names, enum.Enum, script)) is None else kind(value)
+                return value if (kind := find_class(names, enum.Enum, script)) is None else kind(value)
             return value
         case ["text", name, text]:
             with suppress(Exception):  # Redaction may have changed the text.
@@ -478,7 +502,7 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
             with suppress(ValueError):
                 return in_zone(datetime.fromisoformat(text), zone)
         case ["class", names, module]:
-            if (kind := _find_class(names, object, module)) is not None:
+            if (kind := find_class(names, object, module)) is not None:
                 return kind
         case ["duration", *parts]:
             return timedelta(*parts)
@@ -513,7 +537,7 @@ def _has_private_fields(value: object) -> bool:
 
 
 def _class_of_object(described: Any) -> Any:
-    return _find_class(described[:2], object, described[2]) if isinstance(described, list) else None
+    return find_class(described[:2], object, described[2]) if isinstance(described, list) else None
 
 
 def _whole_record(stored: dict[str, Any]) -> object:
@@ -568,35 +592,6 @@ def _clipped(text: str) -> str:
     return text.encode(errors="replace")[:VALUE_BYTES].decode(errors="ignore")
 
 
-def _class_name(kind: type) -> list[str]:
-    module = str(getattr(kind, "__module__", ""))  # Some classes of extension modules have a descriptor here.
-    return [module.replace("__mp_main__", "__main__"), kind.__qualname__]
-
-
-def _find_class(names: list[str], base: type, script: str = "") -> Any:
-    """Return the class with these names if this process has it, or None.
-
-    A file may run as a script in one process and be imported in another. Its classes are then found by the name of the
-    file, as its steps are.
-
-    Args:
-        script: the module that `__main__` stood for in the process that stored the names.
-    """
-    found = getattr(sys.modules.get(names[0]), "__dict__", {}).get(names[1])
-    if isinstance(found, type) and issubclass(found, base):
-        return found
-    file, of_same_file = (script if names[0] == "__main__" else names[0]).rpartition(".")[2], None
-    left = [base]  # It may be defined in a class or a function, or by the SDK of a service at run time.
-    while left:
-        kind = left.pop()
-        if (own := _class_name(kind)) == names:
-            return kind
-        if own[1] == names[1] and "__main__" in (own[0], names[0]) and module_name(kind).rpartition(".")[2] == file:
-            of_same_file = of_same_file or kind
-        left += type.__subclasses__(kind)
-    return of_same_file
-
-
 def _new(kind: type, stored: dict[str, Any], members: list[BaseException]) -> BaseException:
     """Return an empty error. Of several built-in bases, only one can make it, and not always the first."""
     arguments = (_group_message(stored), members) if issubclass(kind, BaseExceptionGroup) else ()
@@ -641,8 +636,8 @@ def _rebuilt_validation(kind: Any, stored: dict[str, Any], message: object) -> B
         if _message(error) == message:
             return error
     with suppress(Exception):  # Older versions of Pydantic allow no subclass.
-        twin: Any = _twin(kind, __str__=lambda _: str(message), __repr__=lambda _: str(message))
-        return cast("BaseException", twin.from_exception_data(stored["title"], details))
+        printing: Any = twin(kind, __str__=lambda _: str(message), __repr__=lambda _: str(message))
+        return cast("BaseException", printing.from_exception_data(stored["title"], details))
     return variants[0]
 
 

@@ -32,7 +32,7 @@ from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
 from tallystick.runs.retries.failures import call_after
 from tallystick.runs.retry import mark_final
-from tallystick.runs.stored_errors import rebuilt_error, stored_error_text
+from tallystick.runs.stored_errors import rebuilt_error, size_warning, stored_error_text
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
@@ -392,6 +392,8 @@ class WorkflowStore:
             note = frames and f"Run {run.id} of agent {run.agent} raised it here:\n{frames}"
             error = rebuilt_error(stored["error"], note)
             mark_final(error)
+            if warning := size_warning(stored["error"]):
+                logger.warning("run %s of agent %s has failed, and %s", run.id, run.agent, warning)
             return error
         return WorkersLost(
             f"run {run.id!r} of agent {run.agent!r} has lost {stored['lost_workers']} workers without completing a "

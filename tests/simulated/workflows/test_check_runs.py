@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -227,3 +228,28 @@ async def test_effects_inside_an_unfinished_step_are_unchecked(cluster, client, 
     line, summary = capsys.readouterr().out.splitlines()
     assert "(deployed): test_deploys.pay could not be checked" in line
     assert summary.startswith("1 of 1 open runs could be checked only in part.")
+
+
+class DeclinedError(Exception): ...
+
+
+@simulated()
+async def test_the_check_and_the_worker_both_notice_that_an_error_class_has_gone(cluster, client, monkeypatch):
+    @tallystick.step(attempts=1)
+    async def charge():
+        raise DeclinedError
+
+    async def body(_agent):
+        with suppress(Exception):
+            await charge()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(DeclinedError, "__module__", "billing")
+        run = await waiting(client, body)
+        assert (await checked(client)).is_unchanged
+    assert "billing.DeclinedError" in (await checked(client)).problem
+    await client.agent("a").send("go on")
+    async with client.worker(deployed):
+        await run.result(timeout_s=60)
+    (warning,) = (await run.info()).warnings
+    assert "may be passed over" in warning

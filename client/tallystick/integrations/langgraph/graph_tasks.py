@@ -82,9 +82,10 @@ from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.retries.failed_calls import remembered_error
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import POOL_TASK
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows import cancellation
@@ -343,7 +344,7 @@ class GraphTasks(BaseCallbackHandler):
         if part.task in self._new_failures:  # Its own `RetryPolicy` makes this attempt.
             self._on_loop(lambda: self._run.replay.notes.withdraw(filter(None, [self._note("error", part.task)])))
         elif note:
-            self._end(run_id, error := rebuilt_error(note.value["error"]))
+            self._end(run_id, error := remembered_error(self._run, note.value["error"]))
             raise error
         elif part.parent and part.parent.has_uneven_tasks:
             warn_once(

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -21,7 +21,10 @@ from tallystick.runs.retries.handled_failures import unless_handled
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import EFFECTS
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.stored_errors import class_warning, rebuilt_error, size_warning, stored_error
+
+if TYPE_CHECKING:
+    from tallystick.runs.run import Run
 
 FALLBACK_WARNING: Final = (
     "step {} has failed after it had handled the error of a call and done further work. Another attempt repeats that "
@@ -76,10 +79,21 @@ def forget_after_cancel(attempt: Scope) -> None:
 
 def replayed_error(call: Call, failure: Note) -> BaseException:
     """Return the error to raise for a call whose failure is stored."""
-    error = asyncio.CancelledError() if failure.value.get("is_cancel") else rebuilt_error(failure.value["error"])
+    is_cancel = failure.value.get("is_cancel")
+    error = asyncio.CancelledError() if is_cancel else remembered_error(call.caller.scope.run, failure.value["error"])
     call.has_given_up = bool(failure.value.get("has_given_up"))
     _record(call, error, failure)
     return error
+
+
+def remembered_error(run: Run, stored: dict[str, Any]) -> Exception:
+    """Rebuild an error for a replay, and warn if the code may handle it in another way. Any thread may call this."""
+    if warning := class_warning(stored):
+        run.replay.error_problem = warning
+        run.warn(warning)
+    if warning := size_warning(stored):
+        run.warn(warning)
+    return rebuilt_error(stored, keeps_names=True)
 
 
 def _record(call: Call, error: BaseException, failure: Note) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import http
+import itertools
 import json
 import subprocess
 import urllib.error
@@ -15,7 +16,7 @@ import pytest
 import tallystick
 from tallystick._model.json import decode, encode
 from tallystick.runs import stored_errors
-from tallystick.runs.stored_errors import PARTS, VALUE_BYTES, rebuilt_error, stored_error
+from tallystick.runs.stored_errors import MEMBERS, VALUE_BYTES, class_warning, rebuilt_error, size_warning, stored_error
 
 
 def again(error):
@@ -144,9 +145,59 @@ async def test_the_error_of_a_time_limit_comes_back_with_the_cancellation_that_c
 
 
 def test_a_group_with_too_many_members_keeps_one_of_each_class():
-    members = [*(KeyError(number) for number in range(PARTS)), ExceptionGroup("inner", [OSError(5, "io")])]
-    rebuilt = again(ExceptionGroup("many", members))
-    assert repr(rebuilt.exceptions) == repr((*members[: PARTS - 1], members[-1]))
+    members = [*(KeyError(number) for number in range(MEMBERS)), ExceptionGroup("inner", [OSError(5, "io")])]
+    stored = stored_error(ExceptionGroup("many", members))
+    assert repr(rebuilt_error(stored).exceptions) == repr((*members[: MEMBERS - 1], members[-1]))
+    assert "lacks 1 of its members" in size_warning(stored)
+    assert size_warning(stored_error(ExceptionGroup("fewer", members[1:]))) == ""
+
+
+@pytest.mark.parametrize("link", ["__cause__", "__context__"])
+def test_an_error_keeps_the_ten_that_have_led_to_it(link):
+    errors = [ValueError(number) for number in range(11)]
+    for error, earlier in itertools.pairwise(errors):
+        setattr(error, link, earlier)
+    rebuilt = again(errors[0])
+    for error in errors:
+        assert (repr(rebuilt), rebuilt.__suppress_context__) == (repr(error), error.__suppress_context__)
+        rebuilt = getattr(rebuilt, link)
+
+
+def test_a_context_that_the_code_has_hidden_is_not_stored():
+    error = ValueError()
+    error.__context__, error.__suppress_context__ = KeyError("hunter2"), True
+    assert b"hunter2" not in encode(stored_error(error))
+
+
+def test_a_replay_keeps_the_names_and_bases_of_classes_that_were_never_imported():
+    stored = stored_error(KeyError("a"))
+    stored["classes"][:0] = [["this", "APIConnectionError"], ["builtins", "ValueError"], ["this", "Error"]]
+    rebuilt = rebuilt_error(stored, keeps_names=True)
+    assert stored_error(rebuilt)["classes"] == stored["classes"]
+    assert isinstance(rebuilt, ValueError) and isinstance(rebuilt, KeyError) and tallystick.is_transient(rebuilt)
+    assert class_warning(stored) == ""
+
+
+class MovedError(Exception): ...
+
+
+@pytest.mark.parametrize("names", [["this", "MovedError"], [__name__, "RemovedError"]])
+def test_a_class_that_the_code_may_still_name_leads_to_a_warning(names):
+    stored = stored_error(ExceptionGroup("one", [MovedError()]))
+    assert class_warning(stored) == ""
+    stored["members"][0]["classes"][0] = names
+    assert "no class of that name" in class_warning(stored)
+
+
+def test_so_does_a_name_that_two_classes_share():
+    kinds = [type("NotFoundAtService", (LookupError,), {}) for _ in range(2)]
+    assert "several classes" in class_warning(stored_error(kinds[0]()))
+
+
+def test_a_class_from_a_script_of_an_earlier_release_is_found_by_its_name():
+    stored = stored_error(MovedError())
+    stored["classes"][0] = ["__main__", "MovedError"]
+    assert (type(rebuilt_error(stored)), class_warning(stored)) == (MovedError, "")
 
 
 def test_what_an_error_has_lost_is_still_refused_after_it_was_stored_again():
