@@ -265,6 +265,42 @@ async def test_a_strict_run_is_held_if_a_changed_step_no_longer_leads_to_its_fal
     assert happened[1:] == (["debit", "card"] if decision == "repeat" else ["debit"])
 
 
+@tallystick.step(attempts=1)
+async def approve(prompt):
+    if prompt != "friendly":
+        raise ValueError
+
+
+@tallystick.workflow
+async def declines_and_waits(agent):
+    with suppress(ValueError):
+        await approve(deployed.get("prompt", "strict"))
+        await debit()
+    await agent.receive()
+
+
+@pytest.mark.parametrize(
+    ("prompt", "decision"),
+    [("friendly", "repeat"), ("friendly", "rollback"), ("friendly", "not strict"), ("stern", "")],
+)
+@simulated()
+async def test_a_run_notices_that_a_changed_step_overturns_an_error_before_its_wait(cluster, client, prompt, decision):
+    async with client.worker(declines_and_waits):
+        await has_status(run := await client.agent("a").start(declines_and_waits), "waiting")
+    deployed["prompt"] = prompt
+    await client.agent("a").send("thanks")
+    async with client.worker(declines_and_waits, strict=decision != "not strict"):
+        if decision in ("repeat", "rollback"):
+            assert "a matter that was settled" in (await is_held(run)).detail
+        if decision == "repeat":
+            await run.resolve("repeat")
+        elif decision == "rollback":
+            deployed.clear()
+        await run.result(timeout_s=600)
+    assert happened == ["debit"] * (decision in ("repeat", "not strict"))
+    assert ["was settled" in each for each in (await run.info()).warnings] == [True] * (decision == "not strict")
+
+
 @tallystick.workflow
 async def falls_back_in_a_task(agent):
     async def fallback():
