@@ -301,6 +301,40 @@ async def test_a_run_notices_that_a_changed_step_overturns_an_error_before_its_w
     assert ["was settled" in each for each in (await run.info()).warnings] == [True] * (decision == "not strict")
 
 
+@tallystick.step(attempts=1)
+async def assess(prompt):
+    if prompt == "result":
+        return "pay in full"
+    raise ConnectionError if prompt == "other error" else ValueError
+
+
+@tallystick.workflow(strict=True)
+async def asks_about_plan(agent):
+    try:
+        plan = await assess(deployed.get("prompt", "first"))
+    except (ValueError, ConnectionError) as error:
+        plan = repr(error)
+    if await agent.ask("Go ahead?"):
+        await debit()
+    return plan
+
+
+@pytest.mark.parametrize("prompt", ["result", "other error", "same error"])
+@simulated()
+async def test_an_approval_counts_only_for_the_error_that_it_has_followed(cluster, client, prompt):
+    async with client.worker(asks_about_plan):
+        await has_status(run := await client.agent("a").start(asks_about_plan), "waiting")
+    deployed["prompt"] = prompt
+    await client.answer(await anext(client.questions()), value=True)
+    async with client.worker(asks_about_plan):
+        if prompt != "same error":
+            await is_held(run)
+            assert happened == []
+            deployed.clear()
+        assert await run.result(timeout_s=600) == "ValueError()"
+    assert happened == ["debit"]
+
+
 @tallystick.workflow
 async def falls_back_in_a_task(agent):
     async def fallback():

@@ -35,7 +35,6 @@ from tallystick.runs.identity import (
     RESULTS,
     SLEEP,
     WAIT_FOR,
-    call_name,
     function_in,
     stored_label,
 )
@@ -53,7 +52,6 @@ ACTS_ON_OTHERS: Final = frozenset({CLAIM_LABEL, "claim.finish", "run.cancel", "r
 """These calls do no harm if they are repeated, so they aren't effects. But a changed step may pick another target."""
 
 _OVERTURNS: Final = "before a wait that the run had already reached, so it may act on a matter that was settled"
-_REPLACES_ERROR: Final = "a changed step has returned a result in place of an error that the run had handled"
 _RESULT_KEY: Final = digest_of(["result for parent"])
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
@@ -187,11 +185,11 @@ class OutdatedDecisions:
             )
         for scope in call.caller.scope.chain[1:] if self._replay.control and not self._replay.before_cancel else ():
             await self._check_inner_effect(call, scope)
+        if not (call.is_kept or divergence.has_noted(call)):
+            await self._check_fallbacks(call, root)
         if self._has_changes(root) and self._checked.get(_kind_of(call)) != self._state(root):
             await self._check_after_changes(call, root)
         if not (call.is_kept or divergence.has_noted(call)):
-            await self._check_fallbacks(call, root)
-            await self._check_overturned_failure(call, root)
             await self._check_moved(call)
             await self._replay.added_effects.effect_begins(call)
 
@@ -212,27 +210,12 @@ class OutdatedDecisions:
             return effects
 
         if effects := await self._after_other_tasks(fallbacks):
-            problem = f"{_REPLACES_ERROR}, and it now calls {call.label} {_passing(effects[0])}"
-            failed = self._replaced_failure(root)
-            await self._stop(call, effects[0], problem, [each.id for each in (*effects, *failed)])
-
-    async def _check_overturned_failure(self, call: Call, root: Scope) -> None:
-        """Do the same if that failure had led to a wait which the code has yet to come back to."""
-
-        async def overturned() -> list[StoredCall]:
-            failed = self._not_accepted(self._replaced_failure(root))
-            wait = await cast("Control", self._replay.control).wait_ahead() if failed else None
-            return [each for each in failed if wait and each.seq < wait.seq]
-
-        if not self._replay.before_cancel and (failed := await self._after_other_tasks(overturned)):
-            problem = f"{_REPLACES_ERROR}, and it now calls {call.label} {_OVERTURNS}"
-            await self._stop(call, failed[0], problem, [failed[0].id])
-
-    def _replaced_failure(self, root: Scope) -> list[StoredCall]:
-        if (note := self._steps.replaced_failure(root)) is None:
-            return []
-        name = call_name(self._replay.run_name, note.value["step"], note.value["digest"], note.value["count"])
-        return [StoredCall(name, digest_of(name), note.step)]
+            problem = (
+                f"a changed step has returned a result in place of an error that the run had handled, and it now calls "
+                f"{call.label} {_passing(effects[0])}"
+            )
+            changed = [digest_of(each.name) for each in await self._undecided(root)]  # One decision covers both.
+            await self._stop(call, effects[0], problem, [*(each.id for each in effects), *changed])
 
     async def _check_moved(self, call: Call) -> None:
         """Hold a strict run before an effect that may replace one of another form. Others warn at their end."""
@@ -777,6 +760,8 @@ def _is_for_item(step: StoredCall) -> bool:
 
 def _change_in(found: list[Replacement]) -> str:
     changed = ", ".join(sorted({each.old.label for each in found}))
+    if all(each.old.step and not (each.old.step.is_completed or each.has_failed or each.is_turn) for each in found):
+        return f"a changed call of {changed} has returned a result in place of an error that the run had handled"
     return f"a changed call of {changed} has {_ending(has_failed=all(each.has_failed for each in found))}"
 
 

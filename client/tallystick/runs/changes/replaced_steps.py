@@ -26,7 +26,8 @@ from tallystick._model.digests import digest_of
 from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import ASK, function_in, stored_label
+from tallystick.runs.equal_questions import call_key
+from tallystick.runs.identity import ASK, call_parts, function_in, stored_label
 from tallystick.runs.notes import FAILURE, KEPT, REPLACED, Note
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import Scope
@@ -297,9 +298,10 @@ class ReplacedSteps:
         return [each for each in steps if each.seq <= in_use.get(places.get(each, each), math.inf)]
 
     async def _skipped(self, scope: Scope, label: str) -> list[StoredCall]:
-        """Return the finished calls of a step that the code hasn't asked for, and that unchanged code wouldn't skip."""
+        """Return the ended calls of a step that the code hasn't asked for, and that unchanged code wouldn't skip."""
         unasked = await self._stored.unasked(scope, label)
-        steps = [each for each in unasked if self._replay.has_result(each.name) and self._is_due(each, scope)]
+        ended = (each for each in unasked if self._replay.has_result(each.name) or self._failure(each.name))
+        steps = [each for each in ended if self._is_due(each, scope)]
         inner = await self._stored.inside_asked_steps(steps, scope)
         return [each for each in steps if each not in inner]
 
@@ -392,11 +394,17 @@ class ReplacedSteps:
             found = self._by_scope[scope] = _Results()
         return found
 
+    def _failure(self, name: str) -> Note | None:
+        _, digest, count = call_parts(name)
+        return self._notes.get(FAILURE, call_key(digest, count, 1))
+
     async def _differ(self, old: StoredCall, new: _Result) -> bool:
         return await self._digest(old.name) != await self._digest(new.name)
 
     async def _digest(self, name: str) -> str:
-        """Return the digest of a step's result, or "" for None."""
+        """Return the digest of a step's result or of the class of its error, or "" for None."""
+        if failure := self._failure(name):
+            return digest_of([FAILURE, failure.value["error"]["classes"][0]])
         if name not in self._digests:
             found = await self._replay.log.find(name)
             self._digests[name] = "" if found is None or found.result is None else digest_of(found.result)
