@@ -629,6 +629,22 @@ def test_the_log_warns_if_the_model_gets_the_error_of_a_tool_with_a_key(caplog, 
     assert ("that call gets another key" in caplog.text) == takes_key
 
 
+@pytest.mark.parametrize("is_step", [False, True])
+def test_a_run_warns_if_a_tool_asks_about_an_error_that_is_not_stored(is_step):
+    async def card():
+        raise ValueError(tallystick.current_run().effect_key)
+
+    @function_tool
+    async def transfer():
+        try:
+            await (tallystick.step(attempts=1)(card) if is_step else card)()
+        except ValueError:
+            await tallystick.current_run().agent.ask("Invoice?")
+
+    execute(lambda _: answer(Agent(name="bot", model=calling("transfer"), tools=[transfer])), answers=[True])
+    assert any("waits after an error that isn't stored" in each for each in PROGRAM["warnings"]) != is_step
+
+
 def test_a_tool_that_waits_changes_a_session_once():
     async def body(agent):
         session = TallystickSessions(agent.client).session("notes")

@@ -11,12 +11,13 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.call_names import place_digest
+from tallystick.integrations._loops.failed_tools import warn_of_wait_after_error
 from tallystick.integrations._loops.missed_answers import MissedAnswers, was_asked_too_late
 from tallystick.integrations._loops.moved_keys import began_with_own_key, check_first_key
 from tallystick.integrations._loops.ports import PortCheck
 from tallystick.runs.changes.candidates import APPROVAL, CANDIDATES, is_of_program
 from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import STEP_LABELS, call_name
+from tallystick.runs.identity import EVENT_WAITS, STEP_LABELS, call_name
 from tallystick.runs.notes import KEPT, PASSED
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.replay import outer_of
@@ -133,6 +134,9 @@ async def call_checked(
             has_used_key, refusal = True, check_first_key(scope, tool, is_own=action.name == scope.inside)
         if refusal:
             raise refusal
+        handling = scope.failures.own(action.handling) if action.label in EVENT_WAITS else None
+        if isinstance(handling, Exception) and scope.has_taken_key and not scope.failures.has_led_to(handling):
+            warn_of_wait_after_error(scope, tool)
 
     await answers.load()
     scope.on_call = check

@@ -15,6 +15,15 @@ def warn_of_new_key(scope: Scope, name: str, how_to_fail: str = "") -> None:
     )
 
 
+def warn_of_wait_after_error(scope: Scope, label: str) -> None:
+    """Give the run a warning for a tool or a node that waits after an error which no replay raises again."""
+    scope.run.warn(
+        f"{label} waits after an error that isn't stored, so it makes the failed call again when it continues. If that "
+        "call then succeeds, it takes effect whatever the answer is, so check what has happened. Catch the error of "
+        "a step that is called right there, or let a later node or tool ask"
+    )
+
+
 async def end_failed_tool(tool: Scope, name: str, *, ends_turn: bool = False, how_to_fail: str = "") -> None:
     """Warn about its key, and keep its permit while its threads are still at work, as a failed step would."""
     if tool.has_used_key and not ends_turn:

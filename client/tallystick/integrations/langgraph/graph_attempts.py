@@ -6,7 +6,7 @@ from langgraph.errors import GraphBubbleUp
 
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loops.errors import is_cancelled
-from tallystick.integrations._loops.failed_tools import warn_of_new_key
+from tallystick.integrations._loops.failed_tools import warn_of_new_key, warn_of_wait_after_error
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.identity import READS, WAITS
 from tallystick.runs.notes import BEGUN
@@ -34,6 +34,12 @@ def record_work(part: Part, action: Action) -> None:
     """Record a call that may be the fallback for a tool which has failed."""
     if action.scope is part.scope and action.label not in WAITS and action.label not in READS:
         part.failed_tools |= {label: True for label in [*part.failed_tools] if label != action.label}
+
+
+def check_wait(task: Part) -> None:
+    """Warn if a task waits after it has caught the error of a tool or a subgraph. LangGraph calls those again."""
+    if task.failed_subgraphs or task.failed_tools:
+        warn_of_wait_after_error(task.scope, task.label)
 
 
 def prepare_next_attempt(part: Part, error: BaseException) -> None:

@@ -47,6 +47,7 @@ from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import (
+    check_wait,
     prepare_next_attempt,
     record_tool_end,
     record_work,
@@ -78,7 +79,7 @@ from tallystick.integrations.langgraph.graph_tools import (
 )
 from tallystick.integrations.langgraph.interrupts import is_asked_per_call
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.identity import ASK, call_digest, call_name
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
@@ -275,6 +276,8 @@ class GraphTasks(BaseCallbackHandler):
             raise task.refusal
         part.effects.add(action)
         record_work(part, action)
+        if action.label == ASK:
+            check_wait(task)
 
     def _check_end(self, run_id: UUID) -> None:
         if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
@@ -730,6 +733,7 @@ class GraphTasks(BaseCallbackHandler):
         if part.is_function and part.parent:
             part.parent.has_uneven_tasks = any(each.parent is part.parent for each in [*self._open.values()])
         if isinstance(error, GraphInterrupt):
+            check_wait(part)
             if part.parent and part.is_call:  # The tools beside an interrupted one haven't led to its question.
                 part.parent.has_asking_tool = True
             calls = [each for each in [*part.results] if each.label == "model" or not part.has_asking_tool]
