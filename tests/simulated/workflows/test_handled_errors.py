@@ -265,6 +265,42 @@ async def test_a_strict_run_is_held_if_a_changed_step_no_longer_leads_to_its_fal
     assert happened[1:] == (["debit", "card"] if decision == "repeat" else ["debit"])
 
 
+@tallystick.step
+async def draft(prompt):
+    return prompt
+
+
+@tallystick.workflow(strict=True)
+async def decides_after_approval(agent):
+    await draft(deployed.get("prompt", "old"))
+    await agent.ask("Pay?")
+    try:
+        await think(deployed.get("prompt", "old"))
+        await card()
+    except ConnectionError:
+        await debit()
+    await agent.receive()
+
+
+@simulated()
+async def test_the_decision_about_a_fallback_does_not_cover_an_outdated_approval(cluster, client):
+    happened.append("refused")
+    async with client.worker(decides_after_approval):
+        await has_status(run := await client.agent("a").start(decides_after_approval), "waiting")
+        await client.answer(await anext(client.questions()), value=True)
+        await cluster.sleep(30)
+        deployed["prompt"] = "new"
+        await client.agent("a").send("thanks")
+        assert "in place of an error that the run had handled" in (await is_held(run)).detail
+        await run.resolve("repeat")
+        await cluster.sleep(30)
+        held = await is_held(run)
+        assert "with an answer that a person gave before that change" in held.detail
+        await run.resolve("repeat", hold=held.hold)
+        await run.result(timeout_s=600)
+    assert happened[1:] == ["debit", "card"]
+
+
 @tallystick.step(attempts=1)
 async def approve(prompt):
     if prompt != "friendly":

@@ -214,8 +214,10 @@ class OutdatedDecisions:
                 f"a changed step has returned a result in place of an error that the run had handled, and it now calls "
                 f"{call.label} {_passing(effects[0])}"
             )
-            changed = [digest_of(each.name) for each in await self._undecided(root)]  # One decision covers both.
-            await self._stop(call, effects[0], problem, [*(each.id for each in effects), *changed])
+            # The decision also covers the step that had failed, unless an approval has followed it. That gets its own.
+            found = [] if await self._used_answers(root) else await self._undecided(root)
+            failed = [digest_of(each.name) for each in found if not self._replay.has_result(each.old.name)]
+            await self._stop(call, effects[0], problem, [*(each.id for each in effects), *failed])
 
     async def _check_moved(self, call: Call) -> None:
         """Hold a strict run before an effect that may replace one of another form. Others warn at their end."""
