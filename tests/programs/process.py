@@ -259,6 +259,7 @@ class _AgentCalls:
         return self._process.is_dead
 
     async def call(self, kind: str, site: str, argument: str) -> str | None:
+        self._world.kinds[site] = kind
         if kind in _STEPS:
             calling = _in_version(_STEPS[kind], min(1, self._world.version))(argument)
         elif kind in _ONCE:
@@ -280,7 +281,7 @@ class _AgentCalls:
         return "early" if now_s() < due_s - 0.002 else None
 
     async def enter(self, kind: str, site: str, argument: str, body: Body) -> str:
-        inner = _AgentCalls(self._process, self._agent)
+        inner, self._world.kinds[site] = _AgentCalls(self._process, self._agent), kind
         if kind == "nested":
             calling = _in_version(_nested, min(1, self._world.version))(argument)
         else:
@@ -321,11 +322,11 @@ def _rightly_warns_of_cleanup(request, world: World) -> bool:
 
 
 def _rightly_warns_of_repeat(request, world: World) -> bool:
-    """A run has to say if it has used a key, and makes a call with the arguments of one that has failed."""
+    """A run has to say if it has used a key, and calls a step that has failed again with the same arguments."""
     if b"is now called again with the same arguments" not in request.SerializeToString():
         return False
     failed = [site for site, outcomes in world.seen.items() if any("Error" in each for each in outcomes)]
-    calls = world.calls
+    calls = {site: {(world.kinds.get(site), each) for each in arguments} for site, arguments in world.calls.items()}
     is_repeated = any(calls[other] & calls.get(site, set()) for site in failed for other in calls if other != site)
     return is_repeated and any(effects[0].kind == "keyed" for effects in world.effects.values() if effects)
 

@@ -70,6 +70,7 @@ class World:
         self.version = 0
         self.effects: defaultdict[str, list[Effect]] = defaultdict(list)
         self.calls: defaultdict[str, set[str]] = defaultdict(set)
+        self.kinds: dict[str, str] = {}
         self.seen: defaultdict[str, set[str]] = defaultdict(set)
         self.outcomes: list[str] = []
         self.answers: dict[str, str] = {}
