@@ -236,37 +236,6 @@ def test_a_node_keeps_an_error_whose_fallback_a_bad_deploy_has_not_reached():
     assert made == ["card", "debit"]
 
 
-@pytest.mark.parametrize("has_fallback", [False, True])
-def test_a_node_that_runs_again_after_the_fallback_for_a_tool_leaves_a_warning(caplog, has_fallback):
-    made = []
-
-    @tool
-    async def card() -> str:
-        """Pay, but fail at the first call."""
-        made.append("card")
-        if len(made) == 1:
-            raise ConnectionError
-        return "paid"
-
-    @tallystick.step
-    async def debit():
-        made.append("debit")
-
-    async def pay(_state):
-        try:
-            await card.ainvoke({})
-        except ConnectionError:
-            await (debit() if has_fallback else card.ainvoke({}))
-        if len(made) == 2:
-            raise ConnectionError
-
-    async def body(agent):
-        await run_graph(agent, graph_of(pay), HI)
-
-    execute(body, retries=1)
-    assert ("further work after tool/card had failed" in caplog.text) == has_fallback
-
-
 @pytest.mark.parametrize("handler", ["node", "tool"])
 def test_a_run_warns_if_its_model_may_repeat_a_tool_with_a_new_key(handler):
     @tool
@@ -283,32 +252,3 @@ def test_a_run_warns_if_its_model_may_repeat_a_tool_with_a_new_key(handler):
 
     execute(body)
     assert any("that call gets another key" in each for each in PROGRAM["warnings"])
-
-
-@pytest.mark.parametrize("has_interrupt", [False, True])
-@pytest.mark.parametrize("callee", ["subgraph", "tool", "step"])
-def test_a_run_warns_if_a_node_waits_after_an_error_that_is_not_stored(callee, has_interrupt):
-    @tallystick.step(attempts=1)
-    async def card(*, effect_key):
-        raise ValueError("declined")
-
-    async def charge(_state):
-        await card()
-
-    @tool
-    async def pay() -> str:
-        """Pay by card."""
-        return await card()
-
-    calls = {"subgraph": graph_of(charge).ainvoke, "tool": lambda _: pay.ainvoke({}), "step": charge}
-
-    async def checkout(state):
-        with suppress(ValueError):
-            await calls[callee](state)
-        assert interrupt("Invoice?") if has_interrupt else await tallystick.current_run().agent.ask("Invoice?")
-
-    async def body(agent):
-        await run_graph(agent, graph_of(checkout), HI)
-
-    execute(body, answers=[True])
-    assert any("waits after an error that isn't stored" in each for each in PROGRAM["warnings"]) == (callee != "step")

@@ -16,11 +16,11 @@ def warn_of_new_key(scope: Scope, name: str, how_to_fail: str = "") -> None:
 
 
 def warn_of_wait_after_error(scope: Scope, label: str) -> None:
-    """Give the run a warning for a tool or a node that waits after an error which no replay raises again."""
+    """Give the run a warning for a tool that waits after an error which no replay raises again."""
     scope.run.warn(
         f"{label} waits after an error that isn't stored, so it makes the failed call again when it continues. If that "
-        "call then succeeds, it takes effect whatever the answer is, so check what has happened. Catch the error of "
-        "a step that is called right there, or let a later node or tool ask"
+        "call then succeeds, it takes effect whatever the answer is, so check what has happened. Move the call "
+        "that can fail into a step, whose error is stored, and ask in the `except` block around that step"
     )
 
 

@@ -32,10 +32,13 @@ class Part:
         asked_for: the ids of the tool calls that its own model calls have returned.
         tool_calls: by the label of each tool that a task has called, the ids of those calls.
         starts: the places of the subgraphs and `@task` calls that a task has started.
+        counted_starts: grows with each of those, and with each tool that one of its tools calls.
+        error_key: the key of the note for its error, if it is a `@task`, or a tool outside steps.
+        has_failed_before, is_skipped: this attempt has a stored error; it gets that error instead of running.
+        calling_task, starts_before: the task of such a tool, and its `counted_starts` when the tool began.
+        has_started_tasks: that number has grown until the tool's end.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
-        failed_tools: the tools whose last calls in this task have failed. A value is True if the task has begun other
-            work since then.
         failed_with_keys: by their requests, the labels of its failed tool calls that had used an effect key.
         used: what a model has reported so far, until its complete reply is counted.
         call_chunks: the parts of tool calls that a model has streamed so far.
@@ -68,12 +71,18 @@ class Part:
     has_asking_tool: bool = False
     is_function: bool = False
     has_uneven_tasks: bool = False
+    has_failed_before: bool = False
+    is_skipped: bool = False
+    has_started_tasks: bool = False
+    error_key: str = ""
+    counted_starts: int = 0
+    starts_before: int = 0
+    calling_task: Part | None = None
     parent: Part | None = None
     refusal: Refused | None = None
     refused_calls: list[str] = field(default_factory=list)
     failed_subgraphs: set[str] = field(default_factory=set)
     failed_with_keys: dict[str, str] = field(default_factory=dict)
-    failed_tools: dict[str, bool] = field(default_factory=dict)
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)

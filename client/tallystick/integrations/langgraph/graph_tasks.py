@@ -8,6 +8,7 @@ config says which part the current code belongs to. The names of the scopes are 
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import sys
 import threading
@@ -31,7 +32,7 @@ from pydantic_core import to_jsonable_python
 from tallystick._model.digests import digest_of
 from tallystick._model.outline import outline
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
-from tallystick.errors import Invalid, QuotaExceeded, TallystickError
+from tallystick.errors import Invalid, QuotaExceeded
 from tallystick.integrations._loops.cut_calls import (
     PartialUsage,
     has_model_budget,
@@ -47,13 +48,12 @@ from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import (
-    check_wait,
     prepare_next_attempt,
     record_tool_end,
-    record_work,
     warn_of_earlier_attempt,
 )
 from tallystick.integrations.langgraph.graph_continuing import RecursionLimit
+from tallystick.integrations.langgraph.graph_errors import StoredErrors
 from tallystick.integrations.langgraph.graph_order import StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -79,14 +79,12 @@ from tallystick.integrations.langgraph.graph_tools import (
 )
 from tallystick.integrations.langgraph.interrupts import is_asked_per_call
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import ASK, call_digest, call_name
+from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.retries.failed_calls import remembered_error
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
-from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import POOL_TASK
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows import cancellation
@@ -104,6 +102,10 @@ _RUNNING: Final[ContextVar[GraphTasks | None]] = ContextVar("tallystick_graph_ta
 register_configure_hook(_RUNNING, inheritable=True)  # This reaches the calls that have their own callbacks.
 _FAILING: Final[ContextVar[_FailingStarts | None]] = ContextVar("tallystick_graph_failing", default=None)
 register_configure_hook(_FAILING, inheritable=False)  # Each call adds it anew, so it comes after `GraphTasks`.
+# The callbacks raise stored errors and refusals on purpose, and LangChain would log each with its message.
+logging.getLogger("langchain_core.callbacks.manager").addFilter(
+    lambda record: not record.getMessage().startswith(("Error in GraphTasks.", "Error in _Waiting."))
+)
 
 
 class GraphTasks(BaseCallbackHandler):
@@ -151,7 +153,6 @@ class GraphTasks(BaseCallbackHandler):
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
         self.mixes_answers = self.has_called_model = self._was_cut = False
-        self._new_failures: set[str] = set()
         self._held_starts: dict[UUID, Callable[[], Awaitable[None]]] = {}
         """What tasks and tools have to await before they start."""
         self.answers: Final = MissedAnswers(scope)
@@ -159,6 +160,7 @@ class GraphTasks(BaseCallbackHandler):
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
         self._text = GraphText(scope, turn)
         self._order = StartOrder(scope.run, self._on_loop)
+        self._errors = StoredErrors(scope.run, self._on_loop)
         self.storage: Final = SubgraphStorage(scope.run, self._on_loop)
         self.interrupted: Final[dict[str, Part]] = {}
         self.shapes: Final = shapes
@@ -233,13 +235,23 @@ class GraphTasks(BaseCallbackHandler):
             self._subgraphs[run_id] = ns
         self._order.check_subgraph(task, ns, given, is_strict=bool(found) and self._execution.is_strict)
         self.shapes.check(task, ns, found, cast("list[object]", given)[1])
+        if run_id in self._started and run_id not in self._open:  # Otherwise, a node only reads a state.
+            self._begin_subgraph(run_id, self._parts[run_id], ns)
         if found:
             warn_of_repeated_tasks(self._run, found)
+
+    def _begin_subgraph(self, run_id: object, caller: Part, ns: str) -> None:
+        """Raise the error of a subgraph again if its caller has caught it. LangGraph would continue the subgraph."""
+        self._subgraphs[run_id], task = ns, self._parts.get(caller.ns, caller)
+        if error := self._errors.subgraph_begins(run_id, caller, task, _TASK_IDS.sub("", ns)):
+            task.retry = self._options.tool  # The error may be a tool's, which a retry of the task would repeat.
+            raise error
 
     def check_arguments(self, given: object) -> None:
         """Check a call of a `@task`, before its caller can get a stored result."""
         if task := self._parts.get(self._caller({})[0].ns):
             self._order.check_arguments(task, given)
+            task.counted_starts += 1
 
     def check_new_interrupt(self, interrupt_id: str, value: Any) -> None:
         """Warn if an interrupt comes too late for the effect of its part, or of the tool that it asks about."""
@@ -275,9 +287,6 @@ class GraphTasks(BaseCallbackHandler):
         if task.refusal:
             raise task.refusal
         part.effects.add(action)
-        record_work(part, action)
-        if action.label == ASK:
-            check_wait(task)
 
     def _check_end(self, run_id: UUID) -> None:
         if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
@@ -320,14 +329,17 @@ class GraphTasks(BaseCallbackHandler):
             )
         else:
             part, path = self._task(outer, metadata), metadata["langgraph_path"]
-            is_new_start = False
+            is_new_start, stored = False, None
             if parent is self._root and self._recursion:
                 self._recursion.check(metadata["langgraph_step"])
-            if is_function := path[-1] is True:
+            part.is_function = path[-1] is True
+            if part.is_function:
                 is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
+                self._parts[parent.ns].counted_starts += 1
+                stored = self._errors.function_begins(part)
             elif parent is not self._root:
                 parent.check_waiting()
-                self._subgraphs[event.get("parent_run_id")] = part.ns.rpartition("|")[0]
+                self._begin_subgraph(event.get("parent_run_id"), parent, part.ns.rpartition("|")[0])
             self._begin(run_id, parent, part)
             self._check_budget(run_id, part)
             if parent is self._root and metadata["langgraph_step"] != self._last_step:
@@ -335,21 +347,17 @@ class GraphTasks(BaseCallbackHandler):
                     self._held_starts[run_id] = partial(self._execution.suspension.before_making, outer.chain[0])
                 else:
                     self._last_step = metadata["langgraph_step"]
-            if is_function:
-                self._begin_function(run_id, part)
+            if part.is_function:
+                self._begin_function(run_id, part, stored)
             if is_new_start:
                 self._store_before_start(run_id, None)
 
-    def _begin_function(self, run_id: UUID, part: Part) -> None:
+    def _begin_function(self, run_id: UUID, part: Part, stored: Exception | None) -> None:
         """Raise the error of a `@task` again if its caller has caught it. LangGraph would repeat the task."""
-        part.is_function, note = True, self._note("error", part.task)
-        part.outer.failures.call_begins(part.label, None)
-        if part.task in self._new_failures:  # Its own `RetryPolicy` makes this attempt.
-            self._on_loop(lambda: self._run.replay.notes.withdraw(filter(None, [self._note("error", part.task)])))
-        elif note:
-            self._end(run_id, error := remembered_error(self._run, note.value["error"]))
-            raise error
-        elif part.parent and part.parent.has_uneven_tasks:
+        if stored:
+            self._end(run_id, stored)
+            raise stored
+        if part.parent and part.parent.has_uneven_tasks:
             warn_once(
                 f"{part.label} starts when only some @task calls before it have ended. If their order varies, a "
                 "replay can't match their results. Put each chain of calls into a @task of its own, or use steps"
@@ -555,6 +563,8 @@ class GraphTasks(BaseCallbackHandler):
         part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry, model)
         part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
         error: Exception | None = self._timeouts.earlier_error(part)
+        if label != "model" and not (part.is_in_step or error):
+            error = self._errors.tool_begins(part, self._parts.get(parent.ns, parent))
         self._begin(run_id, parent, part)
         if retry.limit and event.get("batch_size", 1) > 1:
             error = Invalid(
@@ -634,18 +644,20 @@ class GraphTasks(BaseCallbackHandler):
 
     def _end(self, run_id: UUID, error: BaseException | None, *, is_abandoned: bool = False) -> None:
         """End a part. It is abandoned if its caller has ended without a cancel."""
-        is_cancel = isinstance(error, asyncio.CancelledError)
+        is_cancel, suspension = isinstance(error, asyncio.CancelledError), self._execution.suspension
         self._started.discard(run_id)
         self._chains.pop(run_id, None)
         self._held_starts.pop(run_id, None)
         if (part := self._open.pop(run_id, None)) is None:
+            if run_id in self._subgraphs:
+                self._errors.subgraph_ends(run_id, self._parts[run_id], None if suspension.over.done() else error)
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
             return
         part.has_raised = error is not None
         for inner in part.inner:  # A cancelled call may not report its end.
             self._end(inner, asyncio.CancelledError(), is_abandoned=is_abandoned or not is_cancel)
-        scope, suspension = part.scope, self._execution.suspension
+        scope = part.scope
         if isinstance(error, GraphInterrupt) and scope.failures.is_of_calls(error):
             self.interrupted_steps.update(each.id for each in error.args[0])
         self._check_repeats(part, error)
@@ -655,9 +667,8 @@ class GraphTasks(BaseCallbackHandler):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
                 self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
-        is_kept = part.is_function and has_failed and not isinstance(error, TallystickError)
-        if is_kept and not self._note("error", part.task):
-            self._new_failures.add(part.task)
+        has_own_failure = has_failed and isinstance(error, Exception)
+        self._errors.part_ends(part, error)
 
         def end() -> None:
             self._finish_counting(part, error)
@@ -682,7 +693,7 @@ class GraphTasks(BaseCallbackHandler):
                 self._unsaved(scope.inside).withdraw()
                 if not part.is_call:
                     warn_of_dropped_tools(part)
-            if isinstance(error, ParentCommand | None) or (has_failed and isinstance(error, Exception)):
+            if isinstance(error, ParentCommand | None) or (has_own_failure and not part.is_skipped):
                 failure = part.refusal or (error if has_failed else None)
                 part.effects.check_end(failure, has_warning=was_asked_too_late(scope))
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
@@ -693,10 +704,7 @@ class GraphTasks(BaseCallbackHandler):
             if (part.is_function or part.label.startswith("tool/")) and (error is None or scope.has_read_key):
                 part.outer.failures.count_work()  # It may be the fallback for a call that has failed.
             if error is not None and not suspension.over.done():
-                prepare_next_attempt(part, error)
-                if is_kept and isinstance(error, Exception):
-                    note = self._add("error", part.task, error=stored_error(error))
-                    part.outer.failures.add(error, [note], is_waiting=False)
+                self._errors.store(part, error, prepare_next_attempt(part, error))
                 if has_failed:
                     self._withdraw_text(part, with_replies=not is_cancel)
             if not (has_failed or suspension.over.done()):
@@ -733,7 +741,6 @@ class GraphTasks(BaseCallbackHandler):
         if part.is_function and part.parent:
             part.parent.has_uneven_tasks = any(each.parent is part.parent for each in [*self._open.values()])
         if isinstance(error, GraphInterrupt):
-            check_wait(part)
             if part.parent and part.is_call:  # The tools beside an interrupted one haven't led to its question.
                 part.parent.has_asking_tool = True
             calls = [each for each in [*part.results] if each.label == "model" or not part.has_asking_tool]

@@ -1,0 +1,218 @@
+"""A task that has caught the error of a tool, a subgraph or a `@task` gets that error again when it runs again."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from langchain_core.tools import tool
+from langgraph.func import task
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import RetryPolicy, interrupt
+
+import tallystick
+from tallystick.integrations.langgraph import run_graph
+from tests.integrations.loop_checks import PROGRAM, execute
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:`durability` has no effect")]
+
+HI = {"messages": [("user", "hi")]}
+made = []
+failures = []
+
+
+@pytest.fixture(autouse=True)
+def _card_fails_once():
+    made.clear()
+    failures[:] = [ValueError("declined")]
+
+
+def graph_of(node, checkpointer=None, **options):
+    builder = StateGraph(MessagesState).add_node("node", node, **options).add_edge(START, "node")
+    return builder.compile(checkpointer=checkpointer)
+
+
+def run(node, options=None, **events):
+    async def body(agent):
+        await run_graph(agent, graph_of(node, **options or {}), HI)
+
+    execute(body, **events)
+
+
+def pay_by_card():
+    made.append("declined" if failures else "card")
+    if failures:
+        raise failures.pop()
+
+
+@tallystick.step(attempts=1)
+async def card(*, effect_key):
+    pay_by_card()
+
+
+@tallystick.step
+async def invoice(*, effect_key):
+    made.append("invoice")
+
+
+async def charge(_state=None):
+    await card()
+
+
+@tool
+async def with_step() -> None:
+    """Pay in a step."""
+    await card()
+
+
+@tool
+async def with_key() -> None:
+    """Pay with the tool's own key."""
+    assert tallystick.current_run().effect_key
+    pay_by_card()
+
+
+@tool
+async def with_subgraph() -> None:
+    """Pay in a subgraph."""
+    await graph_of(charge).ainvoke(HI)
+
+
+@tool
+async def with_task() -> None:
+    """Pay in a task."""
+    await task(charge)()
+
+
+@tool
+async def with_tool() -> None:
+    """Pay in another tool."""
+    await with_key.ainvoke({})
+
+
+CALLS = {
+    "step": charge,
+    "task": lambda: task(charge)(),
+    "subgraph": lambda: graph_of(charge).ainvoke(HI),
+    "nested subgraph": lambda: graph_of(graph_of(charge)).ainvoke(HI),
+    "subgraph without checkpoints": lambda: graph_of(charge, checkpointer=False).ainvoke(HI, durability="async"),
+    **{
+        f"tool {each.name}": lambda each=each: each.ainvoke({})
+        for each in (with_step, with_key, with_subgraph, with_task, with_tool)
+    },
+}
+
+
+def warnings():
+    """Return the run's warnings, apart from the one that a tool's key always gets once its error is handled."""
+    return [each for each in PROGRAM["warnings"] if "that call gets another key" not in each]
+
+
+@pytest.mark.long(keep=8)
+@pytest.mark.parametrize("wait", ["interrupt", "ask", "sleep"])
+@pytest.mark.parametrize("callee", CALLS)
+def test_a_node_that_waits_before_its_fallback_does_not_repeat_the_failed_call(caplog, callee, wait):
+    async def checkout(_state):
+        agent = tallystick.current_run().agent
+        try:
+            await CALLS[callee]()
+        except ValueError:
+            if wait == "sleep":
+                await agent.sleep(20)
+            else:
+                assert interrupt("Invoice?") if wait == "interrupt" else await agent.ask("Invoice?")
+            await invoice()
+
+    run(checkout, answers=[] if wait == "sleep" else [True])
+    assert (made, warnings()) == (["declined", "invoice"], [])
+    assert "callback" not in caplog.text
+
+
+@pytest.mark.parametrize("callee", CALLS)
+def test_a_retry_does_not_repeat_a_call_beside_its_fallback(callee):
+    errors = [KeyError()]
+
+    async def checkout(_state):
+        try:
+            await CALLS[callee]()
+        except ValueError:
+            await invoice()
+        if errors:
+            raise errors.pop()
+
+    run(checkout, retries=1)
+    assert (made, warnings()) == (["declined", "invoice"], [])
+
+
+@pytest.mark.long(keep=6)
+@pytest.mark.parametrize("ending", ["the error", "another error", "the error after a wait"])
+@pytest.mark.parametrize("callee", CALLS)
+def test_a_retry_repeats_a_call_whose_error_has_ended_its_node(callee, ending):
+    async def checkout(_state):
+        try:
+            await CALLS[callee]()
+        except ValueError as error:
+            if ending == "another error":
+                raise KeyError from error
+            if ending == "the error after a wait":
+                await tallystick.current_run().agent.sleep(20)
+            raise
+
+    run(checkout, retries=1)
+    assert made == ["declined", "card"]
+
+
+@pytest.mark.parametrize("callee", ["subgraph", "tool with_step", "tool with_key", "tool with_subgraph"])
+def test_the_retry_policy_of_a_node_repeats_the_failed_call(callee):
+    async def checkout(_state):
+        await CALLS[callee]()
+
+    run(checkout, {"retry_policy": RetryPolicy(retry_on=ValueError)})
+    assert made == ["declined", "card"]
+
+
+@pytest.mark.long(keep=4)
+@pytest.mark.parametrize("declines", [2, 3])
+@pytest.mark.parametrize("callee", CALLS)
+def test_each_attempt_of_a_loop_keeps_its_outcome(callee, declines):
+    failures[:] = [ValueError()] * declines
+
+    async def checkout(_state):
+        for _ in range(3):
+            with suppress(ValueError):
+                await CALLS[callee]()
+                break
+        else:
+            await invoice()
+        interrupt("Ship?")
+
+    run(checkout, answers=[True])
+    assert [*dict.fromkeys(made[declines:])] == ["card" if declines == 2 else "invoice"]
+    assert made[:declines] == ["declined"] * declines
+
+
+@pytest.mark.parametrize("has_step", [True, False])
+def test_a_tool_that_has_interrupted_runs_again_so_that_each_question_gets_its_own_answer(has_step):
+    @tool
+    async def approved() -> None:
+        """Ask, and pay."""
+        assert interrupt("Pay by card?") == "card"
+        await card() if has_step else pay_by_card()
+
+    async def checkout(_state):
+        with suppress(ValueError):
+            await approved.ainvoke({})
+        assert interrupt("Invoice?") == "invoice"
+
+    run(checkout, answers=["card", "invoice"])
+    assert ("card" in made) != has_step
+    assert any("has succeeded when its task ran again" in each for each in warnings()) != has_step
+
+
+def test_one_retry_repeats_all_parallel_calls_that_have_failed():
+    failures[:] = [ValueError(), ValueError(), ValueError()]
+
+    async def checkout(_state):
+        await asyncio.gather(CALLS["subgraph"](), with_key.ainvoke({}), with_step.ainvoke({}))
+
+    run(checkout, retries=1)
+    assert made == ["declined"] * 3 + ["card"] * 3
