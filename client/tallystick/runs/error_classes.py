@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
+from weakref import WeakSet
 
 from tallystick.runs.identity import module_name
+
+_LOCAL: Final = "<locals>"
+
+_LOCAL_BASES: Final = 200
+"""Maximum number of the bases that `with_local_bases` adds, since Python needs cubic time to order them."""
 
 
 class _Unannounced:
@@ -27,7 +33,11 @@ def class_name(kind: type) -> list[str]:
 
 def error_classes(kind: type) -> list[list[str]]:
     """Return the names of a class of errors and of its bases."""
-    return [class_name(each) for each in kind.__mro__ if issubclass(each, BaseException)]
+    found: list[list[str]] = []
+    for names in (class_name(each) for each in kind.__mro__ if issubclass(each, BaseException)):
+        if not (_LOCAL in names[1] and names in found):  # `with_local_bases` repeats such names.
+            found.append(names)
+    return found
 
 
 def find_class(names: list[str], base: type, script: str = "") -> Any:
@@ -70,9 +80,38 @@ def stand_in(classes: list[list[str]], script: str) -> type[BaseException]:
     return kind
 
 
-def twin(kind: type, **methods: object) -> type:
-    """Return a subclass with the same names."""
-    return _subclass(kind.__name__, (kind,), __module__=kind.__module__, __qualname__=kind.__qualname__, **methods)
+def twin(kind: type, *others: type, **methods: object) -> type:
+    """Return a subclass with the same names, which has `others` as further bases."""
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    return _subclass(kind.__name__, (kind, *others), **names, **methods)
+
+
+def local_error_classes() -> WeakSet[type]:
+    """Return the classes of errors that functions have defined so far."""
+    return WeakSet(each for each in _subclasses(BaseException) if _LOCAL in each.__qualname__)
+
+
+def with_local_bases(kind: type, earlier: Container[type]) -> type:
+    """Return a class that an `except` catches whichever call of a function has defined the class that it names.
+
+    A function defines another class in each call, and nothing says which of several concurrent runs has made a call.
+
+    Args:
+        earlier: the classes that existed before this execution began, so that its code hasn't defined them.
+
+    Raises:
+        TypeError: there are too many such classes, or they can't have a common subclass.
+    """
+    bases = [
+        each
+        for names in error_classes(kind)
+        if _LOCAL in names[1]
+        for each in _classes_named(names[1], BaseException)
+        if class_name(each) == names and each not in earlier and not issubclass(kind, each)
+    ]
+    if len(bases) > _LOCAL_BASES:
+        raise TypeError(f"more than {_LOCAL_BASES} classes have the name {kind.__qualname__}")
+    return twin(kind, *bases) if bases else kind
 
 
 def why_uncertain(classes: list[list[str]], script: str) -> str:
@@ -84,8 +123,8 @@ def why_uncertain(classes: list[list[str]], script: str) -> str:
         # Otherwise its module hasn't been imported, so the code can't name it either.
         may_be_named = names[0] in sys.modules or any(_has_bases(each, classes) for each in namesakes)
         return "this process has no class of that name" if may_be_named else ""
-    # A function makes another class in each call, and the newest one is taken.
-    is_ambiguous = "<locals>" not in names[1] and sum(error_classes(each) == classes for each in namesakes) > 1
+    # `with_local_bases` sees to the classes that a function defines.
+    is_ambiguous = _LOCAL not in names[1] and sum(error_classes(each) == classes for each in namesakes) > 1
     return "this process has several classes of that name" if is_ambiguous else ""
 
 
@@ -99,14 +138,17 @@ def _in_module(names: list[str], base: type) -> type | None:
 
 
 def _classes_named(name: str, base: type) -> Iterator[type]:
-    """Yield each subclass with this name once, but none that this module has made."""
+    return (each for each in _subclasses(base) if each.__qualname__ == name)
+
+
+def _subclasses(base: type) -> Iterator[type]:
+    """Yield each subclass once, and newer ones first, but none that this module has made."""
     left, seen = [base], set[int]()
     while left:
         if id(kind := left.pop()) not in seen and not issubclass(kind, _Unannounced):
             seen.add(id(kind))
             left += type.__subclasses__(kind)
-            if kind.__qualname__ == name:
-                yield kind
+            yield kind
 
 
 @lru_cache(maxsize=1000)

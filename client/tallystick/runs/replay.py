@@ -22,7 +22,7 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -49,6 +49,7 @@ from tallystick.runs.changes.outdated_decisions import ACTS_ON_OTHERS, OutdatedD
 from tallystick.runs.changes.replaced_steps import ReplacedSteps
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
+from tallystick.runs.error_classes import local_error_classes
 from tallystick.runs.hidden_fields import marks_with_subclass_fields
 from tallystick.runs.identity import (
     ASK,
@@ -68,7 +69,7 @@ from tallystick.runs.lanes import count_call
 from tallystick.runs.lasting import OnceOrders, marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
-from tallystick.runs.notes import ASKED, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
+from tallystick.runs.notes import ASKED, BEGUN, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
     MadeCall,
@@ -179,6 +180,7 @@ class Replay:
         before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
         retries: how often a workflow's run has been retried.
         error_problem: the warning about a stored error that may have come back with another class, or "".
+        earlier_error_classes: those that functions had defined before this execution, if it has a stored error.
         is_replay: an earlier execution has stored a call or a note.
         made_labels: those of the calls that this execution has begun, since they had no stored outcome.
         permits: None until the code uses a limit.
@@ -216,6 +218,7 @@ class Replay:
         self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.error_problem = ""
+        self.earlier_error_classes: Container[type] = ()
         self.is_replay = False
         self.made_labels: Final[set[str]] = set()
         self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
@@ -238,6 +241,8 @@ class Replay:
         steps = [*steps, *self._unfinished_children(steps)]
         self.is_replay = bool(steps)
         self.stored.load(steps)
+        if any(note.kind in (FAILURE, BEGUN) and "error" in note.value for note in notes):
+            self.earlier_error_classes = local_error_classes()
         for step in steps:
             label, digest, count = call_parts(step.name)
             self.has_blocks |= label == LIMIT

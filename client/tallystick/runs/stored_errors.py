@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta, timezone
@@ -26,7 +26,16 @@ from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
-from tallystick.runs.error_classes import class_name, error_classes, find_class, namesake, stand_in, twin, why_uncertain
+from tallystick.runs.error_classes import (
+    class_name,
+    error_classes,
+    find_class,
+    namesake,
+    stand_in,
+    twin,
+    why_uncertain,
+    with_local_bases,
+)
 from tallystick.runs.hidden_fields import content_hash
 from tallystick.runs.identity import module_name
 from tallystick.runs.json_conversion import Types
@@ -172,6 +181,26 @@ def class_warning(stored: dict[str, Any]) -> str:
                 f"a replay raises a stored {'.'.join(each['classes'][0])}, but {why}, so an `except` that names it may "
                 "be passed over. Check which way the run has taken. Keep such a class importable under its old name. "
                 "If a library makes it at run time, catch it inside the step"
+            )
+    return ""
+
+
+def add_local_bases(error: BaseException, earlier: Container[type]) -> str:
+    """Give a rebuilt error, its members and its causes the classes of `with_local_bases`. Return a warning or ""."""
+    with_bases: Callable[[type], type] = cache(partial(with_local_bases, earlier=earlier))
+    left = [error]
+    while left:
+        each = left.pop()
+        left += [link for link in (each.__cause__, each.__context__) if link is not None]
+        left += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        try:
+            if (kind := with_bases(type(each))) is not type(each):
+                object.__setattr__(each, "__class__", kind)
+        except TypeError:
+            return (
+                f"a replay raises a stored {type(each).__qualname__}, but each run defines that class again, so an "
+                "`except` that names it may be passed over. Check which way the run has taken, and define the class "
+                "outside the function"
             )
     return ""
 

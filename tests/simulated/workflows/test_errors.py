@@ -107,3 +107,31 @@ async def test_an_unusual_error_of_a_step_is_caught_in_each_execution(cluster, c
     async with client.worker(careful):
         await (await client.agent("a").start(careful, how)).result()
     assert happened == [how, True, True]
+
+
+@tallystick.workflow
+async def pay_with_own_classes(agent, is_in_group):
+    class PaymentError(Exception): ...
+
+    class RefusedError(PaymentError): ...
+
+    @tallystick.step(attempts=1)
+    async def charge():
+        raise ExceptionGroup("cards", [RefusedError()]) if is_in_group else RefusedError()
+
+    await asyncio.sleep(1)  # The other runs define their classes meanwhile.
+    try:
+        await charge()
+    except* RefusedError as group:
+        is_payment_error = isinstance(group.exceptions[0], PaymentError)
+    await agent.sleep(3600)
+    return is_payment_error
+
+
+@pytest.mark.parametrize("is_in_group", [False, True])
+@simulated()
+async def test_concurrent_runs_catch_replayed_errors_of_the_classes_that_each_defines(cluster, client, is_in_group):
+    async with client.worker(pay_with_own_classes):
+        runs = [await client.agent(name).start(pay_with_own_classes, is_in_group) for name in "abc"]
+        assert [await run.result() for run in runs] == [True] * 3
+    assert [(await run.info()).warnings for run in runs] == [()] * 3

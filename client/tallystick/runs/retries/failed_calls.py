@@ -21,7 +21,7 @@ from tallystick.runs.retries.handled_failures import unless_handled
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import EFFECTS
-from tallystick.runs.stored_errors import class_warning, rebuilt_error, size_warning, stored_error
+from tallystick.runs.stored_errors import add_local_bases, class_warning, rebuilt_error, size_warning, stored_error
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
@@ -88,12 +88,13 @@ def replayed_error(call: Call, failure: Note) -> BaseException:
 
 def remembered_error(run: Run, stored: dict[str, Any]) -> Exception:
     """Rebuild an error for a replay, and warn if the code may handle it in another way. Any thread may call this."""
-    if warning := class_warning(stored):
+    error = rebuilt_error(stored, keeps_names=True)
+    if warning := add_local_bases(error, run.replay.earlier_error_classes) or class_warning(stored):
         run.replay.error_problem = warning
         run.warn(warning)
     if warning := size_warning(stored):
         run.warn(warning)
-    return rebuilt_error(stored, keeps_names=True)
+    return error
 
 
 def _record(call: Call, error: BaseException, failure: Note) -> None:

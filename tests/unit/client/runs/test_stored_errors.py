@@ -16,7 +16,16 @@ import pytest
 import tallystick
 from tallystick._model.json import decode, encode
 from tallystick.runs import stored_errors
-from tallystick.runs.stored_errors import MEMBERS, VALUE_BYTES, class_warning, rebuilt_error, size_warning, stored_error
+from tallystick.runs.error_classes import local_error_classes
+from tallystick.runs.stored_errors import (
+    MEMBERS,
+    VALUE_BYTES,
+    add_local_bases,
+    class_warning,
+    rebuilt_error,
+    size_warning,
+    stored_error,
+)
 
 
 def again(error):
@@ -217,3 +226,23 @@ def test_an_error_that_is_too_large_as_a_whole_keeps_its_classes_and_small_value
     assert repr(rebuilt) == "ExceptionGroup('all', [KeyError('a'), OSError(5, 'io')])"
     with pytest.raises(tallystick.Invalid):
         len(rebuilt.exceptions[1].body)
+
+
+def _local_class():
+    class LocalError(Exception): ...
+
+    return LocalError
+
+
+def test_an_error_keeps_the_exact_class_that_only_this_execution_has_defined():
+    stored = stored_error((old := _local_class())())
+    earlier, own = local_error_classes(), _local_class()
+    assert add_local_bases(rebuilt := rebuilt_error(stored), earlier) == ""
+    assert type(rebuilt) is own
+    assert add_local_bases(rebuilt, ()) == ""
+    assert isinstance(rebuilt, old) and stored_error(rebuilt)["classes"] == stored["classes"]
+
+
+def test_too_many_classes_from_one_function_lead_to_a_warning():
+    earlier, kinds = local_error_classes(), [_local_class() for _ in range(300)]
+    assert "outside the function" in add_local_bases(rebuilt_error(stored_error(kinds[0]())), earlier)
