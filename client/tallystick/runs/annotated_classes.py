@@ -7,12 +7,15 @@ import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tallystick._model.conversion import stored_fields
 from tallystick._util import signatures
 
 field_annotations: Callable[[type], dict[str, object]] = functools.lru_cache(maxsize=1000)(signatures.field_annotations)
+
+_UNIONS: Final = (typing.Union, types.UnionType)
+_PLAIN: Final = (str, bytes, int, float, bool, list, dict, types.NoneType)
 
 
 class Union(NamedTuple):
@@ -37,13 +40,21 @@ def unions_in(wanted: object) -> list[Union]:
     """Return the unions in an annotation and in its fields that offer a choice between objects."""
     found = []
     for each in _annotations_in(wanted, {}, is_deep=True):
-        if typing.get_origin(each) in (typing.Union, types.UnionType):
+        if typing.get_origin(each) in _UNIONS:
             mapping = next(
                 (it for it in typing.get_args(each) if (typing.get_origin(it) or it) in (dict, Mapping)), None
             )
             if len(classes := outermost_classes(each)) + (mapping is not None) > 1:
                 found.append(Union(classes, mapping))
     return found
+
+
+def rivals_of_text(wanted: object) -> set[str]:
+    """Return the names of the classes that share a union with `str` and may take its values, as in `date | str`."""
+    annotations = _annotations_in(wanted, {}, is_deep=False)
+    unions = (typing.get_args(each) for each in annotations if typing.get_origin(each) in _UNIONS)
+    members = (each for union in unions if str in union for each in _classes(union))
+    return {each.__qualname__ for each in members if each not in _PLAIN and stored_fields(each) is None}
 
 
 def with_subclasses(kinds: Iterable[type]) -> list[type]:

@@ -30,7 +30,7 @@ from tallystick._model.json import JSON, PayloadRef, decode, dumps, encode
 from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.annotated_classes import allowed_classes
+from tallystick.runs.annotated_classes import allowed_classes, rivals_of_text
 from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
 from tallystick.runs.shapes import (
     Shapes,
@@ -75,6 +75,7 @@ class Types:
         self._shown = getattr(function, "__qualname__", "a step")
         self._annotations = annotations
         self._is_json: dict[str, bool] = {}
+        self._rivals_of_text = functools.cache(lambda name: rivals_of_text(self._annotation(name)))
         self._adapters: dict[int, tuple[object, TypeAdapter[object] | None]] = {}
         self._from_json = _FromJson(self._other_class)
         self._from_input = _FromJson(self._other_class, _input_scalar)
@@ -286,14 +287,20 @@ class Types:
         """Return the first part of a value that will not come back as it is, or None."""
         plain = without_shape(stored)
         is_plain = first_loss(value, plain) is None  # It is meant to get the type that its annotation asks for.
-        if is_plain and (self.is_json(name) or type(value) in SCALARS):
+        if is_plain and (self.is_json(name) or (type(value) in SCALARS and not self._rivals_of_text(name))):
             return None
         try:
             copy = decode(encode(plain))
             restored = self.validate(name, Shaped(copy, stored.shape) if isinstance(stored, Shaped) else copy)
-            return first_lost_key(value, restored) if is_plain else first_loss(value, restored)
+            return self._loss_of_json(name, value, restored) if is_plain else first_loss(value, restored)
         except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the value is stored
             return Loss(type(value).__qualname__, "", is_unreadable=True) if must_fit else None
+
+    def _loss_of_json(self, name: str, value: object, restored: object) -> Loss | None:
+        loss = first_loss(value, restored) if (rivals := self._rivals_of_text(name)) else None
+        if loss and loss.given == "str" and loss.restored in rivals:
+            return loss._replace(is_text_in_union=True)
+        return first_lost_key(value, restored)
 
     def _annotation(self, name: str) -> object:
         if name not in self._annotations:

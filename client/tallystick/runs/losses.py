@@ -25,6 +25,8 @@ class Loss(NamedTuple):
     is_cut: bool = False
     lacks_fields: bool = False
     is_ambiguous: bool = False
+    is_text_in_union: bool = False
+    lacks_maxlen: bool = False
 
     def described(self, remedy: str) -> str:
         """Return what happens, and what to do about it. `remedy` says how to keep a type."""
@@ -39,6 +41,13 @@ class Loss(NamedTuple):
                 "deploy reorders or widens that union, open runs get another class. Give each class a `Literal` field "
                 "that names its kind"
             )
+        if self.is_text_in_union:
+            return (
+                f"a string that a run gets as {self.restored}, since its union allows both and JSON doesn't say which "
+                "it was. Annotate it with only one of them"
+            )
+        if self.lacks_maxlen:
+            return "a deque that a run gets without its maxlen, so it grows without limit. Cut a list to length instead"
         if self.lacks_keys:
             return (
                 "a dict with keys that its annotation doesn't list, and a run gets it without them. "
@@ -84,6 +93,8 @@ def first_loss(given: Any, restored: Any) -> Loss | None:
         return Loss(kind.__qualname__, other.__qualname__)
     if kind is datetime and _has_zone_rules(given) != _has_zone_rules(restored):
         return first_loss(given.tzinfo, restored.tzinfo)
+    if kind is deque and given.maxlen not in (None, restored.maxlen):
+        return Loss("deque", "deque", lacks_maxlen=True)
     if kind in SCALARS or (both := _parts(given, restored)) is None:
         return None if given == restored else Loss(kind.__qualname__, kind.__qualname__)
     if len(both[0]) != len(both[1]):

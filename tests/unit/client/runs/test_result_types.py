@@ -5,9 +5,9 @@ from __future__ import annotations
 import enum
 import functools
 import sys
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, NewType
 
 import pytest
@@ -152,6 +152,24 @@ def test_the_log_names_a_value_that_json_loses_without_showing_it(caplog: pytest
     restored(Login, Login(password=SecretStr("hunter2")))
     assert "type SecretStr, which a run gets as asterisks" in caplog.text
     assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "said"),
+    [
+        (date | str, "2027-01-01", "a string that a run gets as date"),
+        (dict[str, list[date | str]], {"due": ["soon", "2027-01-01"]}, "a string that a run gets as date"),
+        (deque[int], deque([1], maxlen=2), "without its maxlen"),
+        (date | str, "soon", ""),
+        (date | None, "2027-01-01", ""),
+        (dict[str, date] | str, {"due": "2027-01-01"}, ""),
+        (deque[int], deque([1]), ""),
+    ],
+    ids=str,
+)
+def test_the_log_names_what_an_exact_annotation_still_changes(annotation, value, said, caplog) -> None:
+    restored(annotation, value)
+    assert said in caplog.text and bool(caplog.records) == bool(said)
 
 
 def test_a_step_warns_once(caplog: pytest.LogCaptureFixture) -> None:
