@@ -395,6 +395,8 @@ class ReplacedSteps:
         return found
 
     def _failure(self, name: str) -> Note | None:
+        if not self._notes.has_any(FAILURE):
+            return None
         _, digest, count = call_parts(name)
         return self._notes.get(FAILURE, call_key(digest, count, 1))
 
