@@ -5,13 +5,16 @@ from contextlib import suppress
 
 import pytest
 from langchain_core.tools import tool
+from langgraph import errors as graph_errors
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.durable_scenario import simulate
+from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.simulated.workflows.harness import killed_afterwards
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:`durability` has no effect")]
 
@@ -216,3 +219,115 @@ def test_one_retry_repeats_all_parallel_calls_that_have_failed():
 
     run(checkout, retries=1)
     assert made == ["declined"] * 3 + ["card"] * 3
+
+
+async def send_invoice():
+    """Have an effect without a step. `run_killed` kills the worker in the first call."""
+    made.append("invoice")
+    if (is_sent := PROGRAM["is_sent"]).is_set():
+        return
+    is_sent.set()
+    await asyncio.sleep(60)
+
+
+def run_killed(graph):
+    async def body(agent):
+        await run_graph(agent, graph, HI)
+
+    async def scenario(cluster, client):
+        async with killed_afterwards(cluster, replayed):
+            run = await client.agent("ann").start(replayed)
+            await PROGRAM["is_sent"].wait()
+        async with client.worker(replayed):
+            await run.result()
+        PROGRAM["warnings"] = (await run.info()).warnings
+
+    PROGRAM.update(body=body, is_sent=asyncio.Event())
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("callee", CALLS)
+def test_an_error_is_stored_before_its_node_can_begin_a_fallback(callee):
+    async def checkout(_state):
+        try:
+            await CALLS[callee]()
+        except ValueError:
+            await send_invoice()
+
+    run_killed(graph_of(checkout))
+    assert (made, warnings()) == (["declined", "invoice", "invoice"], [])
+
+
+@pytest.mark.parametrize("prices", [[100, 100], [100, 101]])
+def test_a_run_warns_if_a_task_has_another_result_than_the_one_that_was_acted_on(prices):
+    quotes, used = iter(prices), set()
+
+    @task
+    async def quote():
+        return next(quotes)
+
+    async def checkout(_state):
+        used.add(await quote())
+        await send_invoice()
+
+    run_killed(graph_of(checkout))
+    assert used == set(prices)
+    assert ["now has another one" in each for each in warnings()] == [True] * (len(used) - 1)
+
+
+@pytest.mark.parametrize("callee", ["step", "task", "subgraph", "tool with_step", "tool with_key"])
+def test_a_retry_warns_if_the_key_of_a_node_may_have_served_a_fallback(callee):
+    async def checkout(_state):
+        key = tallystick.current_run().effect_key
+        try:
+            await CALLS[callee]()
+        except ValueError:
+            made.append("invoice")
+            {}[key]  # The reply to the invoice is lost.
+
+    run(checkout, retries=1)
+    assert made == ["declined", "invoice", "card"]
+    assert any("both the call and a fallback" in each for each in warnings())
+
+
+class DeclinedError(Exception):
+    def __init__(self, code):
+        super().__init__("declined")
+        self.code = code
+
+
+def with_handler(then, node):
+    if not hasattr(graph_errors, "NodeError"):
+        pytest.skip("this version of LangGraph has no error handlers")
+    failures[:] = [DeclinedError(51)]
+
+    async def handler(_state, error: graph_errors.NodeError):
+        assert (type(error.error), error.error.code) == (DeclinedError, 51)
+        await then()
+
+    return graph_of(node, error_handler=handler)
+
+
+HANDLED = {"node": lambda: charge, "subgraph": lambda: graph_of(charge)}
+
+
+@pytest.mark.parametrize("node", HANDLED)
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_an_error_handler_gets_the_same_error_after_a_question(node, is_nested):
+    async def ask_and_invoice():
+        assert await tallystick.current_run().agent.ask("Invoice?")
+        await invoice()
+
+    graph = with_handler(ask_and_invoice, HANDLED[node]())
+
+    async def body(agent):
+        await run_graph(agent, graph_of(graph) if is_nested else graph, HI)
+
+    execute(body, answers=[True])
+    assert (made, warnings()) == (["declined", "invoice"], [])
+
+
+@pytest.mark.parametrize("node", HANDLED)
+def test_a_crash_in_an_error_handler_does_not_repeat_its_node(node):
+    run_killed(with_handler(send_invoice, HANDLED[node]()))
+    assert (made, warnings()) == (["declined", "invoice", "invoice"], [])

@@ -1,7 +1,8 @@
 """Store the errors of `@task` functions, tools and subgraphs, which LangGraph would call again when their task does.
 
 The caller may have caught such an error and chosen a fallback, so it gets the same error in each replay. As with a
-step, the error is forgotten if it ends the caller too.
+step, the error is forgotten if it ends the caller too. The error for a node's `error_handler` is stored as well,
+since a checkpoint keeps only its text.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.checkpoint.serde.types import ERROR
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic import ValidationError
 
@@ -86,15 +89,16 @@ class StoredErrors:
             self._subgraphs[run_id] = key, note and remembered_error(self._run, note.value["error"])
         return self._subgraphs[run_id][1]
 
-    def subgraph_ends(self, run_id: object, caller: Part, error: BaseException | None) -> None:
+    def subgraph_ends(self, run_id: object, caller: Part, error: BaseException | None, *, has_key: bool) -> None:
         """Take the end of a chain, and store its error if it is a subgraph that its caller still waits for."""
         key, _ = self._subgraphs.pop(run_id, ("", None))
-        if key and isinstance(error, Exception) and _is_failure(error) and not caller.has_raised:
-            self._on_loop(lambda: caller.scope.failures.add(error, [self._note(key, error)], is_waiting=False))
+        if key and isinstance(error, Exception) and is_failure(error) and not caller.has_raised:
+            note = partial(self._note, key, error, has_key=has_key)
+            self._on_loop(lambda: caller.scope.failures.add(error, [note()], is_waiting=False))
 
     def part_ends(self, part: Part, error: BaseException | None) -> None:
         """Take the end of a part at once, since its next attempt may begin before the event loop calls `store`."""
-        if part.error_key and _is_failure(error) and not part.has_failed_before:
+        if part.error_key and is_failure(error) and not part.has_failed_before:
             self._new.add(part.error_key)
         if task := part.calling_task:
             part.has_started_tasks = task.counted_starts > part.starts_before
@@ -105,7 +109,7 @@ class StoredErrors:
 
     def store(self, part: Part, error: BaseException, inner: list[Note]) -> None:
         """Store the error of a `@task` or tool, and forget the failures inside it that have led to that error."""
-        if not (part.error_key and isinstance(error, Exception) and _is_failure(error)):
+        if not (part.error_key and isinstance(error, Exception) and is_failure(error)):
             self._notes.withdraw(inner)
             return
         runs_again = self._must_run_again(part, error)
@@ -151,9 +155,27 @@ class StoredErrors:
         return self._notes.get(BEGUN, key) or self._notes.add(BEGUN, key, {"error": stored_error(error), **facts})
 
 
-def _is_failure(error: BaseException | None) -> bool:
+def note_handled_error(run: Run, task_id: str, error: BaseException) -> None:
+    """Note the error that a handler is about to get. Any thread may call this."""
+    if isinstance(error, Exception):
+        value = {"error": stored_error(error)}
+        run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, _handled_key(task_id), value)
+
+
+def restore_handled_errors(run: Run, found: CheckpointTuple) -> None:
+    """Put the errors that handlers have got into a checkpoint that has just been read, in place of their texts."""
+    for at, (task_id, channel, _) in enumerate(writes := found.pending_writes or []):
+        if channel == ERROR and (note := run.replay.notes.get(BEGUN, _handled_key(task_id))):
+            writes[at] = task_id, channel, remembered_error(run, note.value["error"])
+
+
+def is_failure(error: BaseException | None) -> bool:
     """Tallystick's own refusals come again by themselves, or have a cause that may have been removed."""
     return isinstance(error, Exception) and not isinstance(error, GraphBubbleUp | TallystickError)
+
+
+def _handled_key(task_id: str) -> str:
+    return digest_of(["handled error", task_id])
 
 
 def _interrupt_key(task: Part) -> str:

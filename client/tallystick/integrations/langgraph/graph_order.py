@@ -13,6 +13,7 @@ from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN
 from tallystick.runs.notes import BEGUN
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import Run
 
 
@@ -29,6 +30,15 @@ class _Series:
     at: dict[str, str] = field(default_factory=dict)
     digests: set[str] = field(default_factory=set)
     displaced: set[str] = field(default_factory=set)
+
+
+def warn_if_uneven(caller: Part, label: str) -> None:
+    """Check a `@task` that is about to start."""
+    if caller.has_uneven_tasks:
+        warn_once(
+            f"{label} starts when only some @task calls before it have ended. If their order varies, a "
+            "replay can't match their results. Put each chain of calls into a @task of its own, or use steps"
+        )
 
 
 class StartOrder:
@@ -89,6 +99,17 @@ class StartOrder:
         start = _Start(digest_of(["function", task.ns]), str(number), digest_of([label, other.digest]))
         self._check(task, start)
         return self._note(start, other)
+
+    def check_result(self, function: Part, result: object) -> None:
+        """Note the result of a `@task`, since LangGraph lets the caller act on it before it has stored it."""
+        notes, key, digest = self._run.replay.notes, digest_of(["returned", function.task]), content_digest(result)
+        if (note := notes.get(BEGUN, key)) is None:
+            self._on_loop(lambda: notes.add(BEGUN, key, {"digest": digest}))
+        elif note.seq and note.value["digest"] != digest:
+            self._run.warn(
+                f"{function.label} has run again because its result wasn't stored, and now has another one. If its "
+                "caller had already acted on the first result, check that effect. A step's result is stored at once"
+            )
 
     def _check(self, task: Part, start: _Start) -> None:
         if self._has_moved(start):

@@ -53,8 +53,8 @@ from tallystick.integrations.langgraph.graph_attempts import (
     warn_of_earlier_attempt,
 )
 from tallystick.integrations.langgraph.graph_continuing import RecursionLimit
-from tallystick.integrations.langgraph.graph_errors import StoredErrors
-from tallystick.integrations.langgraph.graph_order import StartOrder
+from tallystick.integrations.langgraph.graph_errors import StoredErrors, is_failure
+from tallystick.integrations.langgraph.graph_order import StartOrder, warn_if_uneven
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
@@ -67,7 +67,7 @@ from tallystick.integrations.langgraph.graph_storage import SubgraphStorage
 from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
 from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, warn_of_repeated_tasks
 from tallystick.integrations.langgraph.graph_text import GraphText
-from tallystick.integrations.langgraph.graph_timeouts import LateModelError, Timeouts
+from tallystick.integrations.langgraph.graph_timeouts import FailingStarts, LateModelError, Timeouts
 from tallystick.integrations.langgraph.graph_tools import (
     check_own_key,
     forget_begun_tools,
@@ -100,7 +100,7 @@ _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
 _RUNNING: Final[ContextVar[GraphTasks | None]] = ContextVar("tallystick_graph_tasks", default=None)
 register_configure_hook(_RUNNING, inheritable=True)  # This reaches the calls that have their own callbacks.
-_FAILING: Final[ContextVar[_FailingStarts | None]] = ContextVar("tallystick_graph_failing", default=None)
+_FAILING: Final[ContextVar[FailingStarts | None]] = ContextVar("tallystick_graph_failing", default=None)
 register_configure_hook(_FAILING, inheritable=False)  # Each call adds it anew, so it comes after `GraphTasks`.
 # The callbacks raise stored errors and refusals on purpose, and LangChain would log each with its message.
 logging.getLogger("langchain_core.callbacks.manager").addFilter(
@@ -179,7 +179,7 @@ class GraphTasks(BaseCallbackHandler):
         self._lock = threading.Lock()
         self.permits = GraphPermits(scope.run, self._write_notes) if options.model.limit or options.tool.limit else None
         self._timeouts = Timeouts(self._open, timed_out)
-        self._failing = _FailingStarts()
+        self._failing = FailingStarts()
         self._last_step: int | None = None
 
     @asynccontextmanager
@@ -306,10 +306,27 @@ class GraphTasks(BaseCallbackHandler):
             await wait()
 
     async def settle_and_end(self, run_id: UUID, error: BaseException) -> None:
-        """End a failed task or tool once the work in it and beside it has ended."""
+        """End a failed task or tool once the work in it and beside it has ended, and store its error for its caller."""
+        is_due = self._is_for_caller(run_id, error)
         if (part := self._open.get(run_id)) and part.is_awaited:
             await self._settling.settle(run_id, error)
             self._end_with_error(run_id, error)
+        elif run_id in self._subgraphs:
+            self._end_with_error(run_id, error)
+        if is_due and not self._execution.suspension.over.done():
+            await self._write_notes()
+
+    async def end_function(self, run_id: UUID, result: object) -> None:
+        """End an awaited `@task` once its result is noted."""
+        if (part := self._open.get(run_id)) and part.is_function and part.is_awaited:
+            self._order.check_result(part, result)
+            await self._write_notes()
+            self._end_with_result(run_id)
+
+    def _is_for_caller(self, run_id: UUID, error: BaseException) -> bool:
+        """Return whether this error gets a note, which has to be stored before the caller can begin a fallback."""
+        part = self._open.get(run_id)
+        return is_failure(error) and bool(part.error_key if part else run_id in self._subgraphs)
 
     def on_chain_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
         if run_id in self._started:
@@ -335,6 +352,7 @@ class GraphTasks(BaseCallbackHandler):
             part.is_function = path[-1] is True
             if part.is_function:
                 is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
+                warn_if_uneven(parent, part.label)
                 self._parts[parent.ns].counted_starts += 1
                 stored = self._errors.function_begins(part)
             elif parent is not self._root:
@@ -347,21 +365,11 @@ class GraphTasks(BaseCallbackHandler):
                     self._held_starts[run_id] = partial(self._execution.suspension.before_making, outer.chain[0])
                 else:
                     self._last_step = metadata["langgraph_step"]
-            if part.is_function:
-                self._begin_function(run_id, part, stored)
+            if stored:  # Its caller has caught this error, but LangGraph would repeat the `@task`.
+                self._end(run_id, stored)
+                raise stored
             if is_new_start:
                 self._store_before_start(run_id, None)
-
-    def _begin_function(self, run_id: UUID, part: Part, stored: Exception | None) -> None:
-        """Raise the error of a `@task` again if its caller has caught it. LangGraph would repeat the task."""
-        if stored:
-            self._end(run_id, stored)
-            raise stored
-        if part.parent and part.parent.has_uneven_tasks:
-            warn_once(
-                f"{part.label} starts when only some @task calls before it have ended. If their order varies, a "
-                "replay can't match their results. Put each chain of calls into a @task of its own, or use steps"
-            )
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
         if run_id in self._started:
@@ -389,8 +397,12 @@ class GraphTasks(BaseCallbackHandler):
         if running_loop() is self._run.loop:
             self._held_starts[run_id] = self._write_notes
         else:
+            self._write_from_thread(thread_waits_s)
+
+    def _write_from_thread(self, waits_s: float | None) -> None:
+        if running_loop() is not self._run.loop:
             with suppress(TimeoutError):
-                self._run.submit(self._write_notes()).result(thread_waits_s)
+                self._run.submit(self._write_notes()).result(waits_s)
 
     def _note_tool(self, task: Part, label: str) -> None:
         """Prepare the warning for a call that no later turn would know of if its graph stopped now."""
@@ -491,13 +503,24 @@ class GraphTasks(BaseCallbackHandler):
         if isinstance(output, ToolMessage) and output.status == "success" and (has_cancel or self._run.has_ended):
             await self._on_finished(part.ns.rpartition(":")[2], output.tool_call_id)
 
-    def on_chain_end(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+    def on_chain_end(self, outputs: object, *, run_id: UUID, **_: Any) -> None:
+        if (part := self._open.get(run_id)) and part.is_function:
+            if part.is_awaited:
+                return
+            self._order.check_result(part, outputs)
+            self._write_from_thread(None)
+        self._end_with_result(run_id)
+
+    def _end_with_result(self, run_id: UUID) -> None:
         self._check_end(run_id)
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         if not ((part := self._open.get(run_id)) and part.is_awaited):
+            is_due = self._is_for_caller(run_id, error)
             self._end_with_error(run_id, error)
+            if is_due and not self._execution.suspension.over.done():
+                self._write_from_thread(_THREAD_WAITS_S)
 
     def _end_with_error(self, run_id: UUID, error: BaseException) -> None:
         part = self._open.get(run_id)
@@ -650,7 +673,9 @@ class GraphTasks(BaseCallbackHandler):
         self._held_starts.pop(run_id, None)
         if (part := self._open.pop(run_id, None)) is None:
             if run_id in self._subgraphs:
-                self._errors.subgraph_ends(run_id, self._parts[run_id], None if suspension.over.done() else error)
+                has_key = id(error) in self.failed and self.failed[id(error)][1].scope.has_used_key
+                stored = None if suspension.over.done() else error
+                self._errors.subgraph_ends(run_id, self._parts[run_id], stored, has_key=has_key)
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
             return
@@ -780,7 +805,8 @@ class _Waiting(BaseCallbackHandler):
     """Does the waiting for async tasks and tools. `GraphTasks` can't wait, since blocking code calls it too.
 
     In a subgraph, LangChain calls the two handlers in any order. So this one passes each event to `GraphTasks` itself,
-    at the right moment, and `GraphTasks` takes a start only once and leaves the errors of these parts to this one.
+    at the right moment, and `GraphTasks` takes a start only once and leaves the errors of these parts to this one,
+    and also the end of a `@task`.
     """
 
     run_inline = raise_error = ignore_llm = ignore_chat_model = True
@@ -806,35 +832,15 @@ class _Waiting(BaseCallbackHandler):
             self._tasks.on_tool_start(*args, run_id=run_id, **event)
             await self._tasks.wait_for_start(run_id)
 
+    async def on_chain_end(self, outputs: object, *, run_id: UUID, **_: Any) -> None:
+        if running_loop() is self._loop:
+            await self._tasks.end_function(run_id, outputs)
+
     async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         if running_loop() is self._loop:
             await self._tasks.settle_and_end(run_id, error)
 
     on_tool_error = on_chain_error
-
-
-class _FailingStarts(BaseCallbackHandler):
-    """Fails late or refused model calls. After an inline handler's error, LangChain leaves coroutines unawaited."""
-
-    raise_error = ignore_chain = ignore_agent = ignore_retriever = ignore_retry = ignore_custom_event = True
-
-    def __init__(self) -> None:
-        self.errors: Final[dict[UUID, Exception]] = {}
-
-    @property
-    def ignore_llm(self) -> bool:
-        return not self.errors
-
-    @property
-    def ignore_chat_model(self) -> bool:
-        return not self.errors
-
-    def on_llm_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
-        """This is no coroutine, since a blocking call would ignore the error of one."""
-        if error := self.errors.pop(run_id, None):
-            raise error
-
-    on_chat_model_start = on_llm_start
 
 
 def check_task_call(*args: object, **kwargs: object) -> str:

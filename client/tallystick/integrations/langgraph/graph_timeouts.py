@@ -9,8 +9,10 @@ import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
 
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.step_clock import StepClock
@@ -82,3 +84,27 @@ class Timeouts:
             if self.late and not (self._beside_late or self.invocation.expired()):
                 with suppress(RuntimeError):  # The invocation has ended.
                     self.invocation.reschedule(0)
+
+
+class FailingStarts(BaseCallbackHandler):
+    """Fails late or refused model calls. After an inline handler's error, LangChain leaves coroutines unawaited."""
+
+    raise_error = ignore_chain = ignore_agent = ignore_retriever = ignore_retry = ignore_custom_event = True
+
+    def __init__(self) -> None:
+        self.errors: Final[dict[UUID, Exception]] = {}
+
+    @property
+    def ignore_llm(self) -> bool:
+        return not self.errors
+
+    @property
+    def ignore_chat_model(self) -> bool:
+        return not self.errors
+
+    def on_llm_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:
+        """This is no coroutine, since a blocking call would ignore the error of one."""
+        if error := self.errors.pop(run_id, None):
+            raise error
+
+    on_chat_model_start = on_llm_start

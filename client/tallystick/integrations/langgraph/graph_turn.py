@@ -51,6 +51,7 @@ from tallystick.integrations.langgraph.graph_checks import (
 )
 from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
+from tallystick.integrations.langgraph.graph_errors import note_handled_error, restore_handled_errors
 from tallystick.integrations.langgraph.graph_identity import ENDS_STORED_TURN, GraphIdentity
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, shape_of, tools_of
@@ -113,8 +114,10 @@ async def run_graph(
     """Run one turn of a compiled graph in a workflow, and return the graph's output.
 
     A finished task of the graph isn't repeated after a crash once it is stored. If hundreds of parallel turns
-    finish at once, that can take seconds, so give their model calls a limit on concurrency. Interrupts become questions
-    and suspend the run.
+    finish at once, that can take seconds, so give their model calls a limit on concurrency. LangGraph returns the
+    result of a `@task` before it stores it. If a crash comes between the two and the `@task` then has another result,
+    the run gets a warning. A step has no such gap, so compute the amount of a payment in a step.
+    Interrupts become questions and suspend the run.
 
     The tokens of models go to the run's output. When the graph ends, fails or is interrupted, that text is made to
     agree with the replies that the turn has added to `messages`. A graph that adds none keeps its streamed text, and
@@ -307,8 +310,9 @@ class _Turn:
         """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
         self._name = ""
         self._checked_answers: dict[str, int] = {}
+        on_handled = partial(note_handled_error, scope.run)
         self._saver = parts_of(saver).for_workflow(
-            self._before_write, self._after_read, self._check_output, self._checked_answers
+            self._before_write, self._after_read, self._check_output, on_handled, self._checked_answers
         )
         counts = {name: _value_of_turn(lambda: self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
@@ -714,6 +718,8 @@ class _Turn:
     def _after_read(self, ns: str, found: CheckpointTuple | None) -> None:
         if found and self._next_turn and not ns:
             self._next_turn.drop_triggers(found.checkpoint)
+        if found:
+            restore_handled_errors(self._scope.run, found)
         if self._tasks:
             self._tasks.storage.namespaces.add(ns)
         if self._tasks and has_memory(ns) and (given := self._tasks.starting_input()) is not None:

@@ -205,7 +205,7 @@ def check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure])
     kept = failures.replaced(error, by_own_errors=True)
     # A step with a key of its own can be the fallback for an effect without making any call.
     may_be_fallback = bool(scope.effect_key or scope.has_read_key) and not only_wraps(error)
-    is_replaced = may_be_fallback and any(each.notes[0].value.get("step") in EFFECTS for each in forgotten)
+    is_replaced = may_be_fallback and any(map(_is_of_effect, forgotten))
     if is_replaced or not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
         failures.fallback_in = step
     elif kept - failures.replaced(error, by_own_errors=False):
@@ -213,3 +213,9 @@ def check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure])
             f"step {step} has raised a new error in an `except` block that had done work, so its attempts don't "
             "repeat the call that has led there. If they should, raise the new error with `from`"
         )
+
+
+def _is_of_effect(failure: Failure) -> bool:
+    """The note of a graph's tool, `@task` or subgraph names no step, and says itself whether a key was used."""
+    value = failure.notes[0].value
+    return value.get("step") in EFFECTS or bool(value.get("has_key"))
