@@ -214,7 +214,7 @@ class Replay:
         self.outdated: Final = OutdatedDecisions(self)
         self.added_effects: Final = AddedEffects(self)
         self.delayed_tasks: Final = DelayedTasks()
-        self.unknown_outcomes: Final = UnknownOutcomes(self.notes)
+        self.unknown_outcomes: Final = UnknownOutcomes(self.notes, self.has_result)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.error_problem = ""

@@ -40,6 +40,11 @@ def test_a_generated_program(seed):
     passes(seed)
 
 
+@pytest.mark.slow
+def test_a_call_that_has_succeeded_after_an_error_and_a_kill_leads_to_no_warning_of_a_repeat():
+    passes(625558367)
+
+
 @pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 104))

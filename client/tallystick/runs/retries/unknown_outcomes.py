@@ -7,13 +7,14 @@ that has caught its error. `races/loose_ends.py` does the same for the calls tha
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_of_program
-from tallystick.runs.notes import BEGUN, Notes
+from tallystick.runs.notes import BEGUN, Note, Notes
 
 _FIELD: Final = "unknown_outcome"
 
@@ -21,8 +22,8 @@ _FIELD: Final = "unknown_outcome"
 class UnknownOutcomes:
     """Follows the steps of one run that have used an effect key and have then ended without a result."""
 
-    def __init__(self, notes: Notes) -> None:
-        self._notes = notes
+    def __init__(self, notes: Notes, has_result: Callable[[str], bool]) -> None:
+        self._notes, self._has_result = notes, has_result
         self._reported: set[str] = set()
         """The names of the calls that have led to a warning, so that the calls inside them need none."""
 
@@ -41,14 +42,19 @@ class UnknownOutcomes:
                 self._notes.withdraw([note])
         elif isinstance(error, Exception | asyncio.CancelledError) and not call.is_in_loser:
             self._labels.add(call.label)
-            if self._notes.get(BEGUN, key := _key_of(call)) is None:
-                self._notes.add(BEGUN, key, {_FIELD: call.label, "call": call.name})
+            if self._open_note(key := _key_of(call)) is None:
+                self._notes.replace(BEGUN, key, {_FIELD: call.label, "call": call.name})
+
+    def _open_note(self, key: str) -> Note | None:
+        """A crash can come between the result of a later attempt and the withdrawal of the note."""
+        note = self._notes.get(BEGUN, key)
+        return None if note is None or self._has_result(note.value["call"]) else note
 
     def check_new_call(self, call: Call) -> None:
         """Warn if a call that no execution has begun equals a noted one."""
         if not (call.step and call.label in self._labels):
             return
-        note = self._notes.get(BEGUN, _key_of(call))
+        note = self._open_note(_key_of(call))
         if note is None or note.value["call"] == call.name:
             return
         self._reported.add(call.name)
