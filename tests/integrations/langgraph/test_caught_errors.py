@@ -331,3 +331,50 @@ def test_an_error_handler_gets_the_same_error_after_a_question(node, is_nested):
 def test_a_crash_in_an_error_handler_does_not_repeat_its_node(node):
     run_killed(with_handler(send_invoice, HANDLED[node]()))
     assert (made, warnings()) == (["declined", "invoice", "invoice"], [])
+
+
+def doing(what, node="node", name=None, errors=()):
+    async def work(_state):
+        assert tallystick.current_run().effect_key
+        made.append(what)
+        if errors:
+            raise errors.pop()
+
+    return StateGraph(MessagesState).add_node(node, work).add_edge(START, node).compile(name=name)
+
+
+@pytest.mark.parametrize("fails_within", [False, True])
+@pytest.mark.parametrize("error", [ConnectionError, KeyError])
+def test_a_node_stays_with_a_fallback_that_is_a_subgraph(error, fails_within):
+    errors = [error()]
+
+    async def checkout(_state):
+        try:
+            await CALLS["subgraph"]()
+        except ValueError:
+            await doing("invoice", errors=errors if fails_within else ()).ainvoke(HI)
+            if errors:
+                raise errors.pop()  # noqa: B904 - it has nothing to do with the card
+        await doing("ship").ainvoke(HI)
+
+    run(checkout, retries=int(error is KeyError))
+    assert [*dict.fromkeys(made)] == ["declined", "invoice", "ship"]
+
+
+@pytest.mark.parametrize("differ_in", ["node", "name"])
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_subgraph_does_not_get_the_result_of_another(differ_in, is_declared):
+    choices, declared = ["ship", "invoice"], doing("invoice", **{differ_in: "invoice"})
+
+    async def choose(_state):
+        choice = choices.pop()
+        with suppress(tallystick.Invalid):
+            if choice == "invoice" and is_declared:  # LangGraph finds this one among the variables of the node.
+                await declared.ainvoke(HI)
+            else:
+                await doing(choice, **{differ_in: choice}).ainvoke(HI)
+        await tallystick.current_run().agent.sleep(20)
+
+    with pytest.raises(tallystick.Invalid, match="invokes another subgraph than before"):
+        run(choose)
+    assert made == ["invoice"]

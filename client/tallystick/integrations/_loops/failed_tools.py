@@ -9,7 +9,7 @@ from tallystick.runs.scope import Scope
 def warn_of_new_key(scope: Scope, name: str, how_to_fail: str = "") -> None:
     """Give the run a warning for such a tool. `how_to_fail` names the framework's option for that."""
     scope.run.warn(
-        f"the tool {name!r} has failed after it took its effect key, and its model continues. If the model calls it "
+        f"the tool {name!r} has failed after it took its effect key, and the turn continues. If it is called "
         "again, that call gets another key, so check whether the effect has happened twice. Give the effect a step "
         f"with once_per, or let the error end the run{how_to_fail}, so that its retry uses the same key"
     )

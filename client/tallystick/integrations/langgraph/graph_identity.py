@@ -10,14 +10,13 @@ from tallystick.errors import Invalid
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.inputs import NEW_TURN, LoopInput
 from tallystick.integrations._loops.loop import Loop
-from tallystick.integrations.langgraph.graph_shape import Shape, has_nothing_in_common
+from tallystick.integrations.langgraph.graph_shape import DEFAULT_NAME, Shape, has_nothing_in_common
 from tallystick.runs.call import Call
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.workflows.execution import Execution
 
-_DEFAULT_NAME: Final = "LangGraph"
 ENDS_STORED_TURN: Final = (
     ". If the stored turn is unfinished and has the same thread, it can't continue after that, so give an inserted "
     "graph a key instead"
@@ -86,7 +85,7 @@ class GraphIdentity:
 
     def _other_unnamed(self, old_shape: Shape, begin: StoredCall | None) -> str:
         """Describe the unnamed graph that has begun the turn if it seems to be another one, or else return ""."""
-        if self._name != _DEFAULT_NAME:
+        if self._name != DEFAULT_NAME:
             return ""
         if has_nothing_in_common(old_shape, self._shape):
             return "an unnamed graph with other nodes or tools"

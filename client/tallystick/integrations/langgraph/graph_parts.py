@@ -12,7 +12,6 @@ from langchain_core.messages import AIMessageChunk
 from tallystick.errors import Invalid, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.moved_keys import began_with_own_key
-from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER
 from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
@@ -125,9 +124,9 @@ class Part:
         if self.has_raised:
             raise RuntimeError(f"{self.label} no longer waits for this subgraph")
 
-    def refuse_subgraph(self, change: str) -> Invalid:
-        """Return the error for a changed subgraph. It also ends the task if its code catches it."""
-        refusal = self.refusal = Invalid(f"a subgraph of {self.label} {change}. {DEPLOY_EARLIER}")
+    def refuse(self, message: str) -> Invalid:
+        """Return an error that also ends the task if its code catches it."""
+        refusal = self.refusal = Invalid(message)
         return refusal
 
     def timeout_error(self) -> TimeoutError:

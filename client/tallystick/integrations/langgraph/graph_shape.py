@@ -22,6 +22,7 @@ Shape: TypeAlias = dict[str, dict[str, Any]]
 A deferred node also has `defer`, and one whose subgraph has `checkpointer=True` has `memory`.
 """
 
+DEFAULT_NAME: Final = "LangGraph"
 SEND_AGAIN: Final = "send the message again in a new run (use agent.start, or agent.run with resume=False)"
 DEPLOY_EARLIER: Final = f"Deploy the earlier graph and retry the run, or {SEND_AGAIN}"
 _DUE: Final = "branch:to:"

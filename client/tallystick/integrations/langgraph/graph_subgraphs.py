@@ -1,4 +1,4 @@
-"""Notice a deploy that has changed a subgraph which the code of a node or tool invokes, such as a subagent.
+"""Notice that the code of a node or tool invokes a changed subgraph, or another one than before.
 
 The shape of the turn's graph lacks such a subgraph, so each call of it stores its own shape.
 """
@@ -18,19 +18,29 @@ from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_checks import checks_text
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_shape import (
+    DEFAULT_NAME,
+    DEPLOY_EARLIER,
+    SEND_AGAIN,
     Shape,
     due_nodes,
     guards_before,
+    has_nothing_in_common,
     obstacle,
     shape_of,
     skipped_nodes,
 )
+from tallystick.integrations.langgraph.graph_storage import has_memory
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.run import Run
 
 _REPEATS_TASKS: Final = not is_at_least("langgraph", "1.3")
+_OTHER_SUBGRAPH: Final = (
+    "{} invokes another subgraph than before, and LangGraph would give it the result of the earlier one. If a deploy "
+    "has renamed or replaced that subgraph, undo the deploy and retry the run. Otherwise, choose the subgraph in a "
+    f"step or in an earlier node, check which effects have happened, and {SEND_AGAIN}"
+)
 _STARTING: Final[ContextVar[tuple[object, object] | None]] = ContextVar("tallystick_starting_graph", default=None)
 """The graph that the running code has invoked last, and its input."""
 
@@ -70,18 +80,24 @@ class InvokedShapes:
 
     def __init__(self, run: Run, turn: str, shape: Shape) -> None:
         self._run, self._turn, self._shape = run, turn, shape
-        self._unstored: dict[str, Shape] = {}
-        """By its `ns`, the shape of each subgraph that has stored nothing with that shape yet."""
+        self._unstored: dict[str, tuple[Shape, str]] = {}
+        """By its `ns`, the shape and the name of each subgraph that has stored nothing with those yet."""
 
     def check(self, caller: Part, ns: str, found: CheckpointTuple | None, given: object) -> None:
         """Refuse a subgraph that has read a checkpoint from which it would repeat or skip work."""
         graph, its_input = _STARTING.get() or (None, None)
-        old, new = self._stored_at(ns) or self._declared_at(ns), shape_of(graph if its_input is given else None)
-        if not new or new == old:
+        if not (isinstance(graph, Pregel) and its_input is given and (new := shape_of(graph))):
+            return
+        name, (stored, old_name) = graph.get_name(), self._stored_at(ns)
+        old, is_renamed = stored or self._declared_at(ns), old_name != name and DEFAULT_NAME not in (old_name, name)
+        if (new, name) == (old, old_name):
             return
         if found and old:
             if problem := obstacle(found, old, new):
-                raise caller.refuse_subgraph(problem)
+                raise caller.refuse(f"a subgraph of {caller.label} {problem}. {DEPLOY_EARLIER}")
+            # The subgraphs of one node may share a memory, from which each call begins with its own input.
+            if not has_memory(ns) and (is_renamed or has_nothing_in_common(old, new)):
+                raise caller.refuse(_OTHER_SUBGRAPH.format(caller.label))
             due = due_nodes(found)
             for warning, key in skipped_nodes(due, old, new):
                 self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning, key)
@@ -90,24 +106,24 @@ class InvokedShapes:
                     f"{node} was added to a subagent of {caller.label} after its model had asked for tools, so those "
                     "calls skip it. Check whether their effects are wanted"
                 )
-        self._unstored[ns] = new
+        self._unstored[ns] = new, name
 
     def note(self, ns: str) -> None:
         """Note the shape of a subgraph before a checkpoint or a finished task stores one of its edges."""
-        if shape := self._unstored.pop(ns, None):
-            self._run.loop.call_soon_threadsafe(self._store, ns, shape)
+        if unstored := self._unstored.pop(ns, None):
+            self._run.loop.call_soon_threadsafe(self._store, ns, *unstored)
 
-    def _store(self, ns: str, shape: Shape) -> None:
+    def _store(self, ns: str, shape: Shape, name: str) -> None:
         notes, key = self._run.replay.notes, digest_of(["invoked shape", {**shape}])
         if not notes.get(BEGUN, key):  # A turn may call one subagent many times.
             notes.add(BEGUN, key, {"shape": shape})
-        notes.replace(BEGUN, digest_of(["invoked", self._turn, ns]), {"key": key})
+        notes.replace(BEGUN, digest_of(["invoked", self._turn, ns]), {"key": key, "name": name})
 
-    def _stored_at(self, ns: str) -> Shape:
+    def _stored_at(self, ns: str) -> tuple[Shape, str]:
         notes = self._run.replay.notes
         call = notes.get(BEGUN, digest_of(["invoked", self._turn, ns]))
         note = call and notes.get(BEGUN, call.value["key"])
-        return note.value["shape"] if note else {}
+        return (note.value["shape"], call.value.get("name", DEFAULT_NAME)) if call and note else ({}, DEFAULT_NAME)
 
     def _declared_at(self, ns: str) -> Shape:
         """Return the part of the turn's own shape for a namespace, which the turn checks before it continues."""

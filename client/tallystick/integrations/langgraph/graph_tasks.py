@@ -726,7 +726,7 @@ class GraphTasks(BaseCallbackHandler):
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
                 self.permits.end(run_id, waits_for_jobs=may_continue or part.label != "model")
             self._timeouts.end(part, is_cancel=is_cancel)
-            if (part.is_function or part.label.startswith("tool/")) and (error is None or scope.has_read_key):
+            if part.label != "model" and (error is None or scope.has_read_key):
                 part.outer.failures.count_work()  # It may be the fallback for a call that has failed.
             if error is not None and not suspension.over.done():
                 self._errors.store(part, error, prepare_next_attempt(part, error))

@@ -143,6 +143,10 @@ async def run_graph(
     The `recursion_limit` counts from the turn's input, its last answer or the run's last retry. In a subgraph, and for
     `RemainingSteps`, a wait, a failed attempt or a crash also begins a new count.
 
+    A replay raises the caught error of a tool again, with three exceptions in which the tool runs again: it has called
+    `interrupt`, it has invoked a graph or another tool, or `handle_tool_error` has turned its error into a result. Do
+    the work of such a tool in a step. The timeout of `asyncio.wait_for` around a subgraph isn't stored either.
+
     After a cancel, a plain `def` node or tool gets `Cancelled` at its next call of a model, a tool or a step.
 
     Compile a subgraph without a checkpointer argument, and invoke it without a `thread_id`. With its own `thread_id`,
