@@ -296,16 +296,17 @@ class DeclinedError(Exception):
         self.code = code
 
 
-def with_handler(then, node):
+def with_handler(then, node, beside=None):
     if not hasattr(graph_errors, "NodeError"):
         pytest.skip("this version of LangGraph has no error handlers")
     failures[:] = [DeclinedError(51)]
 
     async def handler(_state, error: graph_errors.NodeError):
         assert (type(error.error), error.error.code) == (DeclinedError, 51)
-        await then()
+        return await then()
 
-    return graph_of(node, error_handler=handler)
+    builder = graph_of(node, error_handler=handler).builder
+    return (builder.add_node(beside).add_edge(START, beside.__name__) if beside else builder).compile()
 
 
 HANDLED = {"node": lambda: charge, "subgraph": lambda: graph_of(charge)}
@@ -313,9 +314,10 @@ HANDLED = {"node": lambda: charge, "subgraph": lambda: graph_of(charge)}
 
 @pytest.mark.parametrize("node", HANDLED)
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_an_error_handler_gets_the_same_error_after_a_question(node, is_nested):
+@pytest.mark.parametrize("wait", ["interrupt", "ask"])
+def test_an_error_handler_gets_the_same_error_after_a_question(node, is_nested, wait):
     async def ask_and_invoice():
-        assert await tallystick.current_run().agent.ask("Invoice?")
+        assert interrupt("Invoice?") if wait == "interrupt" else await tallystick.current_run().agent.ask("Invoice?")
         await invoice()
 
     graph = with_handler(ask_and_invoice, HANDLED[node]())
@@ -331,6 +333,28 @@ def test_an_error_handler_gets_the_same_error_after_a_question(node, is_nested):
 def test_a_crash_in_an_error_handler_does_not_repeat_its_node(node):
     run_killed(with_handler(send_invoice, HANDLED[node]()))
     assert (made, warnings()) == (["declined", "invoice", "invoice"], [])
+
+
+@pytest.mark.parametrize("node", HANDLED)
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("has_output", [False, True])
+def test_a_finished_error_handler_is_not_repeated_beside_a_question(node, is_nested, has_output):
+    async def apologize():
+        made.append("apology")
+        return {"messages": [("ai", "Sorry.")]} if has_output else None
+
+    async def review(_state):
+        await asyncio.sleep(1)
+        interrupt("Publish?")
+
+    graph = with_handler(apologize, HANDLED[node](), beside=review)
+
+    async def body(agent):
+        state = await run_graph(agent, graph_of(graph) if is_nested else graph, HI)
+        return [each.content for each in state["messages"]]
+
+    assert execute(body, answers=[True]) == ["hi", "Sorry."][: 1 + has_output]
+    assert (made, warnings()) == (["declined", "apology"], [])
 
 
 def doing(what, node="node", name=None, errors=()):

@@ -1,8 +1,7 @@
 """Store the errors of `@task` functions, tools and subgraphs, which LangGraph would call again when their task does.
 
 The caller may have caught such an error and chosen a fallback, so it gets the same error in each replay. As with a
-step, the error is forgotten if it ends the caller too. The error for a node's `error_handler` is stored as well,
-since a checkpoint keeps only its text.
+step, the error is forgotten if it ends the caller too.
 """
 
 from __future__ import annotations
@@ -12,8 +11,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from langgraph.checkpoint.base import CheckpointTuple
-from langgraph.checkpoint.serde.types import ERROR
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic import ValidationError
 
@@ -155,27 +152,9 @@ class StoredErrors:
         return self._notes.get(BEGUN, key) or self._notes.add(BEGUN, key, {"error": stored_error(error), **facts})
 
 
-def note_handled_error(run: Run, task_id: str, error: BaseException) -> None:
-    """Note the error that a handler is about to get. Any thread may call this."""
-    if isinstance(error, Exception):
-        value = {"error": stored_error(error)}
-        run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, _handled_key(task_id), value)
-
-
-def restore_handled_errors(run: Run, found: CheckpointTuple) -> None:
-    """Put the errors that handlers have got into a checkpoint that has just been read, in place of their texts."""
-    for at, (task_id, channel, _) in enumerate(writes := found.pending_writes or []):
-        if channel == ERROR and (note := run.replay.notes.get(BEGUN, _handled_key(task_id))):
-            writes[at] = task_id, channel, remembered_error(run, note.value["error"])
-
-
 def is_failure(error: BaseException | None) -> bool:
     """Tallystick's own refusals come again by themselves, or have a cause that may have been removed."""
     return isinstance(error, Exception) and not isinstance(error, GraphBubbleUp | TallystickError)
-
-
-def _handled_key(task_id: str) -> str:
-    return digest_of(["handled error", task_id])
 
 
 def _interrupt_key(task: Part) -> str:

@@ -46,6 +46,7 @@ class Part:
         has_raised: it has ended with an error, an interrupt or a cancel.
         results: what its calls of models and tools have returned.
         is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
+        is_handler: it is the `error_handler` of a node. Its `ns` continues that of the node.
     """
 
     label: str
@@ -69,6 +70,7 @@ class Part:
     has_raised: bool = False
     has_asking_tool: bool = False
     is_function: bool = False
+    is_handler: bool = False
     has_uneven_tasks: bool = False
     has_failed_before: bool = False
     is_skipped: bool = False
@@ -99,6 +101,11 @@ class Part:
         """Whether it is a call of a model or a tool, and not a task."""
         return bool(self.request)
 
+    @property
+    def graph_ns(self) -> str:
+        """The `ns` of the graph that has this node. It is empty for a root graph."""
+        return "|".join(self.ns.split("|")[: -2 if self.is_handler else -1])
+
     def is_only_call(self) -> bool:
         """Return whether the tasks around it can run again without repeating a step, a model call or a tool call."""
         calls, part = 0, self.parent
@@ -116,7 +123,7 @@ class Part:
 
     def subgraphs(self) -> list[str]:
         """Return the `ns` of each subgraph around it."""
-        own = [] if self.is_call or self.is_function or "|" not in self.ns else [self.ns.rpartition("|")[0]]
+        own = [] if self.is_call or self.is_function or not self.graph_ns else [self.graph_ns]
         return own + (self.parent.subgraphs() if self.parent else [])
 
     def check_waiting(self) -> None:

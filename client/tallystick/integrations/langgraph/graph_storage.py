@@ -59,7 +59,7 @@ class SubgraphStorage:
         """Return the refusal of an effect or a wait in a subgraph that isn't stored, or warn if its keys stay."""
         if not (action.uses_key or action.label in WAITS) or (task := self._unstored_task(part)) is None:
             return None
-        if "|" not in task.ns:  # LangGraph takes it for a root graph, so nothing says which call of it this is.
+        if not task.graph_ns:  # LangGraph takes it for a root graph, so nothing says which call of it this is.
             return Invalid(
                 f"{part.label} has an effect or waits in a subgraph that was invoked with its own thread_id. run_graph "
                 f"can't store or identify the tasks there, so effects could be repeated or share a key. {_REMEDY}"
@@ -82,8 +82,8 @@ class SubgraphStorage:
         found = None
         while part and (parent := part.parent) and parent.parent:
             if not (part.is_call or part.is_function):
-                if "|" not in part.ns:
+                if not part.graph_ns:
                     return part
-                found = found or (None if part.ns.rpartition("|")[0] in self.namespaces else part)
+                found = found or (None if part.graph_ns in self.namespaces else part)
             part = parent
         return found

@@ -54,6 +54,7 @@ from tallystick.integrations.langgraph.graph_attempts import (
 )
 from tallystick.integrations.langgraph.graph_continuing import RecursionLimit
 from tallystick.integrations.langgraph.graph_errors import StoredErrors, is_failure
+from tallystick.integrations.langgraph.graph_handlers import note_handler
 from tallystick.integrations.langgraph.graph_order import StartOrder, warn_if_uneven
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -349,7 +350,9 @@ class GraphTasks(BaseCallbackHandler):
             is_new_start, stored = False, None
             if parent is self._root and self._recursion:
                 self._recursion.check(metadata["langgraph_step"])
-            part.is_function = path[-1] is True
+            part.is_function, part.is_handler = path[-1] is True, len(path) > 3 and path[-1] is False
+            if part.is_handler:
+                self._on_loop(partial(note_handler, self._run, part))
             if part.is_function:
                 is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
                 warn_if_uneven(parent, part.label)
@@ -357,7 +360,7 @@ class GraphTasks(BaseCallbackHandler):
                 stored = self._errors.function_begins(part)
             elif parent is not self._root:
                 parent.check_waiting()
-                self._begin_subgraph(event.get("parent_run_id"), parent, part.ns.rpartition("|")[0])
+                self._begin_subgraph(event.get("parent_run_id"), parent, part.graph_ns)
             self._begin(run_id, parent, part)
             self._check_budget(run_id, part)
             if parent is self._root and metadata["langgraph_step"] != self._last_step:

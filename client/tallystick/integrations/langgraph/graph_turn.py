@@ -51,7 +51,7 @@ from tallystick.integrations.langgraph.graph_checks import (
 )
 from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
-from tallystick.integrations.langgraph.graph_errors import note_handled_error, restore_handled_errors
+from tallystick.integrations.langgraph.graph_handlers import note_handled_error, restore_handlers
 from tallystick.integrations.langgraph.graph_identity import ENDS_STORED_TURN, GraphIdentity
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, shape_of, tools_of
@@ -723,7 +723,7 @@ class _Turn:
         if found and self._next_turn and not ns:
             self._next_turn.drop_triggers(found.checkpoint)
         if found:
-            restore_handled_errors(self._scope.run, found)
+            restore_handlers(self._scope.run, found)
         if self._tasks:
             self._tasks.storage.namespaces.add(ns)
         if self._tasks and has_memory(ns) and (given := self._tasks.starting_input()) is not None:
