@@ -5,12 +5,13 @@ from contextlib import suppress
 
 import pytest
 from langchain_core.tools import tool
-from langgraph import errors as graph_errors
+from langgraph.errors import NodeError, NodeTimeoutError
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
+from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
@@ -297,11 +298,11 @@ class DeclinedError(Exception):
 
 
 def with_handler(then, node, beside=None):
-    if not hasattr(graph_errors, "NodeError"):
-        pytest.skip("this version of LangGraph has no error handlers")
+    if not is_at_least("langgraph", "1.3"):
+        pytest.skip("LangGraph 1.2 doesn't continue error handlers")
     failures[:] = [DeclinedError(51)]
 
-    async def handler(_state, error: graph_errors.NodeError):
+    async def handler(_state, error: NodeError):
         assert (type(error.error), error.error.code) == (DeclinedError, 51)
         return await then()
 
@@ -355,6 +356,81 @@ def test_a_finished_error_handler_is_not_repeated_beside_a_question(node, is_nes
 
     assert execute(body, answers=[True]) == ["hi", "Sorry."][: 1 + has_output]
     assert (made, warnings()) == (["declined", "apology"], [])
+
+
+def test_a_run_warns_of_an_error_handler_on_a_version_that_may_lose_it():
+    async def handler(_state):
+        await invoice()
+
+    run(charge, {"error_handler": handler})
+    assert made == ["declined", "invoice"]
+    assert any("upgrade LangGraph" in each for each in warnings()) != is_at_least("langgraph", "1.3")
+
+
+@pytest.mark.skipif(not is_at_least("langgraph", "1.3"), reason="LangGraph 1.2 doesn't continue error handlers")
+@pytest.mark.long(keep=6)
+@pytest.mark.parametrize("error", [ConnectionError, ValueError])
+@pytest.mark.parametrize("how", ["raises", "wraps", "works first", "sleeps first"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_the_next_attempt_repeats_a_node_whose_handler_has_passed_on_its_error(error, how, is_nested):
+    failures[:] = [error()]
+
+    async def pay(_state):
+        pay_by_card()
+        return {"messages": [("ai", "Paid.")]}
+
+    async def handler(_state, error: NodeError):
+        if how == "wraps":
+            raise type(error.error) from error.error
+        if how != "raises":
+            await invoice() if how == "works first" else await tallystick.current_run().agent.sleep(20)
+        raise error.error
+
+    builder = graph_of(pay, error_handler=handler).builder
+    graph = builder.add_node("ship", doing("ship")).add_edge("node", "ship").compile()
+
+    async def body(agent):
+        state = await run_graph(agent, graph_of(graph) if is_nested else graph, HI)
+        return state["messages"][-1].content
+
+    assert execute(body, retries=int(error is ValueError or how == "sleeps first")) == "Paid."
+    assert made == ["declined", *["invoice"] * (how == "works first"), "card", "ship"]
+    assert ["has done work" in each for each in warnings()] == [True] * (how == "works first")
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_the_timeout_of_a_task_is_stored_like_its_error(is_caught):
+    @task(timeout=1)
+    async def pay():
+        made.append("late" if failures else "card")
+        if failures and failures.pop():
+            await asyncio.sleep(5)
+
+    async def checkout(_state):
+        try:
+            await pay()
+        except NodeTimeoutError:
+            if not is_caught:
+                raise  # It is transient, so the node gets another attempt.
+            interrupt("Invoice?")
+            await invoice()
+
+    run(checkout, answers=[True] * is_caught)
+    assert (made, warnings()) == (["late", "invoice" if is_caught else "card"], [])
+
+
+@pytest.mark.parametrize("callee", ["subgraph", "tool"])
+def test_a_run_warns_if_a_node_has_caught_an_interrupt(callee):
+    async def ask(state: dict) -> None:
+        """Ask a person."""
+        interrupt("Pay?")
+
+    async def checkout(_state):
+        with suppress(Exception):
+            await (graph_of(ask).ainvoke(HI) if callee == "subgraph" else tool(ask).ainvoke({"state": {}}))
+
+    run(checkout)
+    assert ["has caught an interrupt" in each for each in warnings()] == [True]
 
 
 def doing(what, node="node", name=None, errors=()):

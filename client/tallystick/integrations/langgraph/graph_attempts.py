@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from langgraph.errors import GraphBubbleUp
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loops.errors import is_cancelled
@@ -23,6 +23,17 @@ def record_tool_end(part: Part, error: BaseException | None) -> None:
             part.parent.failed_with_keys[part.request] = part.label
     for label in [*part.failed_with_keys.values()] if error is None else ():  # It has handled those errors.
         warn_of_new_key(part.scope, label.removeprefix("tool/"))
+
+
+def check_interrupts(part: Part, error: BaseException | None) -> None:
+    """Warn if a part has caught an interrupt, which is an `Exception`, so that no person is asked."""
+    if isinstance(error, GraphInterrupt) and part.parent:
+        part.parent.has_inner_interrupt = True
+    elif error is None and part.has_inner_interrupt:
+        part.scope.run.warn(
+            f"{part.label} has caught an interrupt and has finished, so nobody was asked and the interrupted work "
+            "isn't done. Check what is missing, and let GraphInterrupt pass any `except Exception` or return_exceptions"
+        )
 
 
 def prepare_next_attempt(part: Part, error: BaseException) -> list[Note]:

@@ -41,15 +41,28 @@ class StoredErrors:
         """By LangChain's id for its run, the key and the stored error of each open subgraph."""
         self._repeated: dict[tuple[Scope, str], list[Note]] = {}
         """For each tool call that can't be skipped, the notes of its failed attempts and of the steps in them."""
+        self._functions: dict[str, Part] = {}
+        """By LangGraph's id, the last attempt at each `@task`."""
 
     def function_begins(self, part: Part) -> Exception | None:
         """Return the stored error of a `@task`."""
         part.error_key = digest_of(["error", part.task])
+        self._functions[part.ns.rpartition(":")[2]] = part
         part.outer.failures.call_begins(part.label, None)
         if part.error_key in self._new:  # Its own `RetryPolicy` makes this attempt.
             self._on_loop(lambda: self._notes.withdraw(filter(None, [self._notes.get(BEGUN, part.error_key)])))
             return None
         return self._skip(part, self._notes.get(BEGUN, part.error_key))
+
+    def task_has_failed(self, task_id: str, error: BaseException) -> None:
+        """Store an error that LangGraph makes for a `@task`, as after its `timeout`. No callback gets that error."""
+
+        def store() -> None:
+            if part and part.parent and not (part.parent.has_raised or self._notes.get(BEGUN, part.error_key)):
+                self.store(part, error, [])
+
+        if (part := self._functions.get(task_id)) and is_failure(error) and not part.has_own_failure:
+            self._on_loop(store)
 
     def tool_begins(self, part: Part, task: Part) -> Exception | None:
         """Return the stored error of an attempt at a tool, unless that tool has to run again."""
@@ -83,7 +96,7 @@ class StoredErrors:
             task.counted_starts += 1
             caller.scope.failures.call_begins("a subgraph", None)
             note = self._notes.get(BEGUN, key := self._next_key(task, f"{caller.scope.inside} {place}"))
-            self._subgraphs[run_id] = key, note and remembered_error(self._run, note.value["error"])
+            self._subgraphs[run_id] = key, remembered_error(self._run, note.value["error"]) if note else None
         return self._subgraphs[run_id][1]
 
     def subgraph_ends(self, run_id: object, caller: Part, error: BaseException | None, *, has_key: bool) -> None:
@@ -95,7 +108,8 @@ class StoredErrors:
 
     def part_ends(self, part: Part, error: BaseException | None) -> None:
         """Take the end of a part at once, since its next attempt may begin before the event loop calls `store`."""
-        if part.error_key and is_failure(error) and not part.has_failed_before:
+        part.has_own_failure = is_failure(error)
+        if part.error_key and part.has_own_failure and not part.has_failed_before:
             self._new.add(part.error_key)
         if task := part.calling_task:
             part.has_started_tasks = task.counted_starts > part.starts_before

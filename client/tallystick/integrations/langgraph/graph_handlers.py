@@ -1,55 +1,106 @@
-"""Let a continued graph treat the `error_handler` of a node as it did before.
+"""Let the `error_handler` of a node behave like an `except` block when its graph continues.
 
-A checkpoint has only the text of the node's error, and LangGraph starts a handler again even if it has finished.
+By itself, LangGraph keeps only the text of the node's error, starts a finished handler again, and ends the graph
+without an error if the handler raises the one that it has got.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
 
 from langgraph.checkpoint.base import CheckpointTuple, PendingWrite
 from langgraph.checkpoint.serde.types import ERROR
 
 from tallystick._model.digests import digest_of
+from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.retries.failed_calls import remembered_error
 from tallystick.runs.run import Run
-from tallystick.runs.stored_errors import stored_error
+from tallystick.runs.stored_errors import rebuilt_error, stored_error
+
+_LOSES_HANDLERS: Final = not is_at_least("langgraph", "1.3")
 
 
-def note_handled_error(run: Run, task_id: str, error: BaseException) -> None:
-    """Note the error that a handler is about to get. Any thread may call this."""
-    if isinstance(error, Exception):
-        value = {"error": stored_error(error)}
-        run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, _error_key(task_id), value)
+class ErrorHandlers:
+    """The handlers in one turn of a graph. Any thread may call the methods."""
+
+    def __init__(self, run: Run) -> None:
+        self._run, self._notes = run, run.replay.notes
+        self._errors: dict[str, Exception] = {}
+        """By the id of its node, the error that each handler gets."""
+
+    def note_error(self, node_id: str, error: Exception, marks: list[tuple[str, Any]]) -> None:
+        """Note a node's error, and the writes that send it to the handler.
+
+        The checkpoint doesn't get those, since they would take the places of the node's output in a later attempt.
+        """
+        self._errors[node_id] = error
+        self._store(_error_key(node_id), {"error": stored_error(error), "marks": [list(each) for each in marks]})
+
+    def handler_begins(self, handler: Part) -> None:
+        """Note which node a handler belongs to, since its writes don't say that."""
+        node_id, own_id = _ids(handler)
+        if self._notes.get(BEGUN, key := _handler_key(own_id)) is None:
+            self._store(key, {"node": node_id})
+        if _LOSES_HANDLERS:
+            self._run.warn(
+                "an error_handler runs on LangGraph 1.2, which may repeat the failed node or drop the handler's output "
+                "after an interrupt or a crash. Check the effects of that node, and upgrade LangGraph"
+            )
+
+    def passed_on(self, handler: Part, error: BaseException) -> BaseException | None:
+        """Return what has to end a handler that raises or wraps its node's error, or None for any other error.
+
+        The next attempt then begins with the node.
+        """
+        node_id, _ = _ids(handler)
+        if (handled := self._errors.get(node_id)) is None or not (error is handled or error.__cause__ is handled):
+            return None
+        self._store(_error_key(node_id), {})
+        if handler.scope.failures.has_work:
+            self._run.warn(
+                f"{handler.label} has done work and has then raised the error of its node, so another attempt repeats "
+                "that node. If the handler has undone earlier work or made a fallback, check the result"
+            )
+        return rebuilt_error(stored_error(error), keeps_names=True) if error is handled else error
+
+    def restore(self, found: CheckpointTuple) -> None:
+        """Change the writes of a checkpoint that has just been read."""
+        if (writes := found.pending_writes) and any(channel == ERROR for _, channel, _ in writes):
+            writes[:] = [*self._restored(writes)]
+
+    def _restored(self, writes: list[PendingWrite]) -> Iterator[PendingWrite]:
+        """A node gets the output of its finished handler, so that LangGraph starts neither of them."""
+        finished = {task_id for task_id, channel, _ in writes if channel not in NO_OUTPUT}
+        nodes = {each: note.value["node"] for each in finished if (note := self._notes.get(BEGUN, _handler_key(each)))}
+        stopped = {*nodes, *nodes.values()}
+        for task_id, channel, value in writes:
+            note = self._notes.get(BEGUN, _error_key(task_id)) if channel == ERROR else None
+            if channel in NO_OUTPUT and task_id in stopped:
+                continue
+            if note and "error" in note.value:
+                if task_id not in self._errors:
+                    self._errors[task_id] = remembered_error(self._run, note.value["error"])
+                yield task_id, channel, self._errors[task_id]
+                yield from ((task_id, name, mark) for name, mark in note.value["marks"])
+            else:
+                yield nodes.get(task_id, task_id), channel, value
+
+    def _store(self, key: str, value: dict[str, Any]) -> None:
+        self._run.loop.call_soon_threadsafe(self._notes.replace, BEGUN, key, value)
 
 
-def note_handler(run: Run, handler: Part) -> None:
-    """Note which node a handler belongs to, since its writes don't say that."""
-    node_id, own_id = (each.rpartition(":")[2] for each in handler.ns.split("|")[-2:])
-    if run.replay.notes.get(BEGUN, key := _handler_key(own_id)) is None:
-        run.replay.notes.add(BEGUN, key, {"node": node_id})
+def _ids(handler: Part) -> tuple[str, str]:
+    """Return LangGraph's ids for the task of its node and for its own."""
+    *_, node, own = handler.ns.split("|")
+    return node.rpartition(":")[2], own.rpartition(":")[2]
 
 
-def restore_handlers(run: Run, found: CheckpointTuple) -> None:
-    """Change a checkpoint that has just been read. A node whose handler has finished gets the writes of that one."""
-    notes, writes = run.replay.notes, found.pending_writes or []
-    if not any(channel == ERROR for _, channel, _ in writes):
-        return
-    finished = {task_id for task_id, channel, _ in writes if channel not in NO_OUTPUT}
-    nodes = {each: note.value["node"] for each in finished if (note := notes.get(BEGUN, _handler_key(each)))}
-    stopped = {*nodes, *nodes.values()}
-    restored: list[PendingWrite] = []
-    for task_id, channel, value in writes:
-        if channel == ERROR and task_id not in stopped and (note := notes.get(BEGUN, _error_key(task_id))):
-            restored.append((task_id, channel, remembered_error(run, note.value["error"])))
-        elif not (channel in NO_OUTPUT and task_id in stopped):
-            restored.append((nodes.get(task_id, task_id), channel, value))
-    writes[:] = restored
-
-
-def _error_key(task_id: str) -> str:
-    return digest_of(["handled error", task_id])
+def _error_key(node_id: str) -> str:
+    return digest_of(["handled error", node_id])
 
 
 def _handler_key(task_id: str) -> str:

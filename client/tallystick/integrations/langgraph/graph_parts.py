@@ -8,6 +8,7 @@ from typing import Any
 from uuid import UUID
 
 from langchain_core.messages import AIMessageChunk
+from pydantic_core import to_jsonable_python
 
 from tallystick.errors import Invalid, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
@@ -44,6 +45,8 @@ class Part:
         is_awaited: async code on the run's event loop has called this task or tool, so its error can be held back.
         is_admitted: it has got its permit, or needs none.
         has_raised: it has ended with an error, an interrupt or a cancel.
+        has_own_failure: that was an error of the program.
+        has_inner_interrupt: an interrupt has ended one of its tools, `@task` calls or subgraphs.
         results: what its calls of models and tools have returned.
         is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
         is_handler: it is the `error_handler` of a node. Its `ns` continues that of the node.
@@ -68,7 +71,9 @@ class Part:
     has_used_key: bool = False
     has_results: bool = False
     has_raised: bool = False
+    has_own_failure: bool = False
     has_asking_tool: bool = False
+    has_inner_interrupt: bool = False
     is_function: bool = False
     is_handler: bool = False
     has_uneven_tasks: bool = False
@@ -139,3 +144,14 @@ class Part:
     def timeout_error(self) -> TimeoutError:
         """Return the error for a call that has exceeded its time limit."""
         return TimeoutError(f"{self.label} took longer than {self.retry.timeout_s} s; its effect may have happened")
+
+
+def stable_json(value: object) -> Any:
+    """Return JSON that identifies a part. Sets are sorted, since each process gives them another order."""
+    if isinstance(value, set | frozenset):
+        return sorted(map(stable_json, value), key=repr)
+    if isinstance(value, dict):
+        value = {name: stable_json(each) for name, each in value.items()}
+    elif isinstance(value, list | tuple):
+        value = [*map(stable_json, value)]
+    return to_jsonable_python(value, bytes_mode="base64", fallback=lambda other: type(other).__name__)

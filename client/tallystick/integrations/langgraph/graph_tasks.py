@@ -27,7 +27,6 @@ from langchain_core.tracers.context import register_configure_hook
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
-from pydantic_core import to_jsonable_python
 
 from tallystick._model.digests import digest_of
 from tallystick._model.outline import outline
@@ -48,15 +47,16 @@ from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import (
+    check_interrupts,
     prepare_next_attempt,
     record_tool_end,
     warn_of_earlier_attempt,
 )
 from tallystick.integrations.langgraph.graph_continuing import RecursionLimit
 from tallystick.integrations.langgraph.graph_errors import StoredErrors, is_failure
-from tallystick.integrations.langgraph.graph_handlers import note_handler
+from tallystick.integrations.langgraph.graph_handlers import ErrorHandlers
 from tallystick.integrations.langgraph.graph_order import StartOrder, warn_if_uneven
-from tallystick.integrations.langgraph.graph_parts import Part
+from tallystick.integrations.langgraph.graph_parts import Part, stable_json
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
 from tallystick.integrations.langgraph.graph_secrets import check_tool_input
@@ -133,13 +133,14 @@ class GraphTasks(BaseCallbackHandler):
         timed_out: set[tuple[str, int]],
         on_finished: Callable[[str, str], Coroutine[Any, Any, None]],
         shapes: InvokedShapes,
+        handlers: ErrorHandlers,
         *,
         on_key: Callable[[str, Action], Invalid | None],
         on_tool: Callable[[str], None] | None,
         recursion: RecursionLimit | None,
         is_subagent: bool,
     ) -> None:
-        self._recursion = recursion
+        self._recursion, self._handlers = recursion, handlers
         self._on_finished = on_finished
         """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
         self._on_key = on_key
@@ -161,7 +162,7 @@ class GraphTasks(BaseCallbackHandler):
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
         self._text = GraphText(scope, turn)
         self._order = StartOrder(scope.run, self._on_loop)
-        self._errors = StoredErrors(scope.run, self._on_loop)
+        self.errors: Final = StoredErrors(scope.run, self._on_loop)
         self.storage: Final = SubgraphStorage(scope.run, self._on_loop)
         self.interrupted: Final[dict[str, Part]] = {}
         self.shapes: Final = shapes
@@ -244,7 +245,7 @@ class GraphTasks(BaseCallbackHandler):
     def _begin_subgraph(self, run_id: object, caller: Part, ns: str) -> None:
         """Raise the error of a subgraph again if its caller has caught it. LangGraph would continue the subgraph."""
         self._subgraphs[run_id], task = ns, self._parts.get(caller.ns, caller)
-        if error := self._errors.subgraph_begins(run_id, caller, task, _TASK_IDS.sub("", ns)):
+        if error := self.errors.subgraph_begins(run_id, caller, task, _TASK_IDS.sub("", ns)):
             task.retry = self._options.tool  # The error may be a tool's, which a retry of the task would repeat.
             raise error
 
@@ -260,7 +261,9 @@ class GraphTasks(BaseCallbackHandler):
             name, label = part.scope.inside, part.label
             if is_asked_per_call(value):
                 label = f"tool/{value.get('name')}"
-                name = call_name(self._run.name, label, call_digest(label, name, _json(value.get("tool_call_id"))), 1)
+                name = call_name(
+                    self._run.name, label, call_digest(label, name, stable_json(value.get("tool_call_id"))), 1
+                )
             if self.answers.warn_if_too_late(name, label):  # That warning also covers a tool that is then declined.
                 forget_begun_tools(part)
 
@@ -352,12 +355,12 @@ class GraphTasks(BaseCallbackHandler):
                 self._recursion.check(metadata["langgraph_step"])
             part.is_function, part.is_handler = path[-1] is True, len(path) > 3 and path[-1] is False
             if part.is_handler:
-                self._on_loop(partial(note_handler, self._run, part))
+                self._handlers.handler_begins(part)
             if part.is_function:
                 is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
                 warn_if_uneven(parent, part.label)
                 self._parts[parent.ns].counted_starts += 1
-                stored = self._errors.function_begins(part)
+                stored = self.errors.function_begins(part)
             elif parent is not self._root:
                 parent.check_waiting()
                 self._begin_subgraph(event.get("parent_run_id"), parent, part.graph_ns)
@@ -532,6 +535,11 @@ class GraphTasks(BaseCallbackHandler):
             self._check_end(run_id)
         elif isinstance(error, ParentCommand):
             self._check_end(run_id)
+        elif part and part.is_handler and (passed := self._handlers.passed_on(part, error)):
+            node = self._parts.get(part.ns.rpartition("|")[0])
+            part.retry = node.retry if node else self._options.tool  # The next attempt may repeat a tool.
+            self._end(run_id, passed)
+            raise passed
         elif (ns := self._subgraphs.get(run_id)) and not isinstance(error, GraphBubbleUp | GeneratorExit):
             caller = self._parts[run_id]
             self._parts.get(caller.ns, caller).failed_subgraphs.add(ns)
@@ -570,7 +578,7 @@ class GraphTasks(BaseCallbackHandler):
                 "happen twice. Leave such retries to run_graph, which continues where the error was"
             )
         tasks = self._scope(outer, _tasks_in(outer))
-        digest = call_digest(label, self._turn if outer is self._root.scope else outer.inside, _json(place))
+        digest = call_digest(label, self._turn if outer is self._root.scope else outer.inside, stable_json(place))
         scope = self._scope(tasks, call_name(self._run.name, label, digest, 1))
         scope.may_suspend &= is_watched
         part = self._parts[ns] = Part(label, ns, scope.inside, scope, outer, self._options.model)
@@ -581,8 +589,8 @@ class GraphTasks(BaseCallbackHandler):
     ) -> Part:
         """Equal calls are counted. One that follows a failed one is its retry, and gets its name and so its key."""
         parent, outer = self._caller(event)
-        digest = call_digest(label, outer.inside, _json(identity))
-        request = call_digest(label, digest, _json(event.get("inputs")))
+        digest = call_digest(label, outer.inside, stable_json(identity))
+        request = call_digest(label, digest, stable_json(event.get("inputs")))
         with self._lock:
             failed = self._failed_names.get((outer, request))
             name = failed.pop() if failed else call_name(self._run.name, label, digest, outer.counts.next(digest))
@@ -590,7 +598,7 @@ class GraphTasks(BaseCallbackHandler):
         part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
         error: Exception | None = self._timeouts.earlier_error(part)
         if label != "model" and not (part.is_in_step or error):
-            error = self._errors.tool_begins(part, self._parts.get(parent.ns, parent))
+            error = self.errors.tool_begins(part, self._parts.get(parent.ns, parent))
         self._begin(run_id, parent, part)
         if retry.limit and event.get("batch_size", 1) > 1:
             error = Invalid(
@@ -678,7 +686,7 @@ class GraphTasks(BaseCallbackHandler):
             if run_id in self._subgraphs:
                 has_key = id(error) in self.failed and self.failed[id(error)][1].scope.has_used_key
                 stored = None if suspension.over.done() else error
-                self._errors.subgraph_ends(run_id, self._parts[run_id], stored, has_key=has_key)
+                self.errors.subgraph_ends(run_id, self._parts[run_id], stored, has_key=has_key)
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
             return
@@ -691,12 +699,13 @@ class GraphTasks(BaseCallbackHandler):
         self._check_repeats(part, error)
         self._pass_on_refusal(part, error)
         record_tool_end(part, error)
+        check_interrupts(part, error)
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
                 self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
         has_own_failure = has_failed and isinstance(error, Exception)
-        self._errors.part_ends(part, error)
+        self.errors.part_ends(part, error)
 
         def end() -> None:
             self._finish_counting(part, error)
@@ -732,7 +741,7 @@ class GraphTasks(BaseCallbackHandler):
             if part.label != "model" and (error is None or scope.has_read_key):
                 part.outer.failures.count_work()  # It may be the fallback for a call that has failed.
             if error is not None and not suspension.over.done():
-                self._errors.store(part, error, prepare_next_attempt(part, error))
+                self.errors.store(part, error, prepare_next_attempt(part, error))
                 if has_failed:
                     self._withdraw_text(part, with_replies=not is_cancel)
             if not (has_failed or suspension.over.done()):
@@ -873,14 +882,3 @@ def _innermost(part: Part, entered: Scope) -> Scope:
 def _tasks_in(scope: Scope) -> str:
     """Return the name of the scope around all tasks of the graphs that a scope invokes."""
     return f"{scope.inside.removesuffix('/tasks')}/tasks"
-
-
-def _json(value: object) -> Any:
-    """Return a value as JSON. The sets in its dicts and lists are sorted, since each process has another order."""
-    if isinstance(value, set | frozenset):
-        return sorted(map(_json, value), key=repr)
-    if isinstance(value, dict):
-        value = {name: _json(each) for name, each in value.items()}
-    elif isinstance(value, list | tuple):
-        value = [*map(_json, value)]
-    return to_jsonable_python(value, bytes_mode="base64", fallback=lambda other: type(other).__name__)

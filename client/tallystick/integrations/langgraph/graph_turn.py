@@ -51,7 +51,7 @@ from tallystick.integrations.langgraph.graph_checks import (
 )
 from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
-from tallystick.integrations.langgraph.graph_handlers import note_handled_error, restore_handlers
+from tallystick.integrations.langgraph.graph_handlers import ErrorHandlers
 from tallystick.integrations.langgraph.graph_identity import ENDS_STORED_TURN, GraphIdentity
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, shape_of, tools_of
@@ -146,6 +146,10 @@ async def run_graph(
     A replay raises the caught error of a tool again, with three exceptions in which the tool runs again: it has called
     `interrupt`, it has invoked a graph or another tool, or `handle_tool_error` has turned its error into a result. Do
     the work of such a tool in a step. The timeout of `asyncio.wait_for` around a subgraph isn't stored either.
+
+    An `error_handler` gets the same error in each replay. If it raises that error, or another one `from` it, the next
+    attempt repeats its node. After any other error, the next attempt repeats only the handler. A node's own `timeout`
+    includes its waits for permits, unlike the `timeout_s` of `model_calls` and `tool_calls`.
 
     After a cancel, a plain `def` node or tool gets `Cancelled` at its next call of a model, a tool or a step.
 
@@ -314,9 +318,9 @@ class _Turn:
         """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
         self._name = ""
         self._checked_answers: dict[str, int] = {}
-        on_handled = partial(note_handled_error, scope.run)
+        self._handlers = ErrorHandlers(scope.run)
         self._saver = parts_of(saver).for_workflow(
-            self._before_write, self._after_read, self._check_output, on_handled, self._checked_answers
+            self._before_write, self._after_read, self._check_output, self._note_error, self._checked_answers
         )
         counts = {name: _value_of_turn(lambda: self._name) for name in _RUN_COUNTS & graph.channels.keys()}
         self._graph = graph.copy({"checkpointer": self._saver, "channels": {**graph.channels, **counts}})
@@ -523,6 +527,7 @@ class _Turn:
                 timed_out,
                 self._note_finished,
                 InvokedShapes(scope.run, self._name, self._shape),
+                self._handlers,
                 on_key=self._loop.reruns.check_key,
                 on_tool=on_tool,
                 recursion=recursion,
@@ -723,7 +728,7 @@ class _Turn:
         if found and self._next_turn and not ns:
             self._next_turn.drop_triggers(found.checkpoint)
         if found:
-            restore_handlers(self._scope.run, found)
+            self._handlers.restore(found)
         if self._tasks:
             self._tasks.storage.namespaces.add(ns)
         if self._tasks and has_memory(ns) and (given := self._tasks.starting_input()) is not None:
@@ -758,6 +763,12 @@ class _Turn:
         self._note_context()
         self._refusal = self._refusal or check_stored_values(self._scope.run, self._saver.serde, writes)
         check_secrets(self._scope.run, self._saver, writes)
+
+    def _note_error(self, task_id: str, error: BaseException, marks: list[tuple[str, Any]]) -> None:
+        if marks and isinstance(error, Exception):
+            self._handlers.note_error(task_id, error, marks)
+        elif self._tasks:
+            self._tasks.errors.task_has_failed(task_id, error)
 
     def _note_context(self) -> None:
         """Note a change of the context or a variable before a task's result is stored, since a replay skips it."""

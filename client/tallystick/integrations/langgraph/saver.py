@@ -58,8 +58,8 @@ BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int], Awaita
 OnOutput: TypeAlias = Callable[[str, list[tuple[str, Any]]], None]
 """Gets the namespace and the writes of a finished task, before they are stored."""
 
-OnHandled: TypeAlias = Callable[[str, BaseException], None]
-"""Gets the id and the error of a failed task that has an `error_handler`, before that error's text is stored."""
+OnError: TypeAlias = Callable[[str, BaseException, list[tuple[str, Any]]], None]
+"""Gets the id and the error of a failed task, and the unstored writes that send that error to an `error_handler`."""
 
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
 
@@ -72,7 +72,7 @@ class SaverParts(NamedTuple):
     in_flight: InFlight
     running_tasks: RunningTasks
     stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
-    for_workflow: Callable[[BeforeWrite, AfterRead, OnOutput, OnHandled, Mapping[str, int]], TallystickSaver]
+    for_workflow: Callable[[BeforeWrite, AfterRead, OnOutput, OnError, Mapping[str, int]], TallystickSaver]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -114,7 +114,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._before_write: BeforeWrite | None = None
         self._after_read: AfterRead = lambda _ns, _found: None
         self._on_output: OnOutput | None = None
-        self._on_handled: OnHandled = lambda _task_id, _error: None
+        self._on_error: OnError = lambda _task_id, _error, _marks: None
         self._checked_answers: Mapping[str, int] | None = None
         self._in_place: values.InPlaceChanges | None = None
         self._cache = Cache()
@@ -426,7 +426,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         before_write: BeforeWrite,
         after_read: AfterRead,
         on_output: OnOutput,
-        on_handled: OnHandled,
+        on_error: OnError,
         checked_answers: Mapping[str, int],
     ) -> TallystickSaver:
         """Return a saver that shares everything with this one, but leaves the questions to a workflow.
@@ -440,7 +440,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             _before_write=before_write,
             _after_read=after_read,
             _on_output=on_output,
-            _on_handled=on_handled,
+            _on_error=on_error,
             _checked_answers=checked_answers,
             _in_place=values.InPlaceChanges(),
         )
@@ -645,10 +645,10 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._running_tasks.end(place.thread_id, task_id)
         pairs, checkpoint_id, run = [*writes], checkpoint_id_of(config), runs.of(config, place.agent)
         if self._before_write and ERROR in dict(pairs):
+            marks = [pair for pair in pairs if pair[0] != ERROR and pair[0].startswith(ERROR.rstrip("_"))]
+            self._on_error(task_id, dict(pairs)[ERROR], marks)
             # With its output, a node whose edge has failed would count as finished, and the graph would end there.
-            pairs = [pair for pair in pairs if pair[0].startswith((RESUME, ERROR.rstrip("_")))]
-            if dict(pairs).keys() - {RESUME, ERROR}:  # A further write marks the error as handled.
-                self._on_handled(task_id, dict(pairs)[ERROR])
+            pairs = [pair for pair in pairs if pair[0] in (RESUME, ERROR)]
         elif self._on_output and dict(pairs).keys() - interrupts.NO_OUTPUT:
             self._on_output(place.ns, pairs)
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]

@@ -143,6 +143,11 @@ class Failures:
         return next(reversed(self._work), 0)
 
     @property
+    def has_work(self) -> bool:
+        """Whether a piece of work has happened, or may have."""
+        return bool(self._work)
+
+    @property
     def has_replayed(self) -> bool:
         """Whether the code has got a failure that an earlier execution has stored."""
         return any(each.stored_seq for each in self._raised)
