@@ -65,7 +65,10 @@ class ErrorHandlers:
                 f"{handler.label} has done work and has then raised the error of its node, so another attempt repeats "
                 "that node. If the handler has undone earlier work or made a fallback, check the result"
             )
-        return rebuilt_error(stored_error(error), keeps_names=True) if error is handled else error
+        if error is not handled:
+            return error
+        # LangGraph recognizes a handled error by its identity.
+        return rebuilt_error(stored_error(error), keeps_names=True).with_traceback(error.__traceback__)
 
     def restore(self, found: CheckpointTuple) -> None:
         """Change the writes of a checkpoint that has just been read."""
