@@ -103,9 +103,10 @@ def test_a_run_warns_of_an_error_handler_on_a_version_that_may_lose_it():
     async def handler(_state):
         await invoice()
 
-    run(charge, {"error_handler": handler})
+    is_old = not is_at_least("langgraph", "1.3")
+    run(charge, {"error_handler": handler}, retries=int(is_old))  # That version raises the handled error at its end.
     assert made == ["declined", "invoice"]
-    assert any("upgrade LangGraph" in each for each in warnings()) != is_at_least("langgraph", "1.3")
+    assert any("upgrade LangGraph" in each for each in warnings()) == is_old
 
 
 @from_1_3

@@ -261,9 +261,8 @@ class GraphTasks(BaseCallbackHandler):
             name, label = part.scope.inside, part.label
             if is_asked_per_call(value):
                 label = f"tool/{value.get('name')}"
-                name = call_name(
-                    self._run.name, label, call_digest(label, name, stable_json(value.get("tool_call_id"))), 1
-                )
+                digest = call_digest(label, name, stable_json(value.get("tool_call_id")))
+                name = call_name(self._run.name, label, digest, 1)
             if self.answers.warn_if_too_late(name, label):  # That warning also covers a tool that is then declined.
                 forget_begun_tools(part)
 
@@ -817,8 +816,8 @@ class _Waiting(BaseCallbackHandler):
     """Does the waiting for async tasks and tools. `GraphTasks` can't wait, since blocking code calls it too.
 
     In a subgraph, LangChain calls the two handlers in any order. So this one passes each event to `GraphTasks` itself,
-    at the right moment, and `GraphTasks` takes a start only once and leaves the errors of these parts to this one,
-    and also the end of a `@task`.
+    at the right moment, and `GraphTasks` takes a start only once and leaves their errors and the end of a `@task`
+    to this one.
     """
 
     run_inline = raise_error = ignore_llm = ignore_chat_model = True
