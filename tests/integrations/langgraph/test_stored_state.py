@@ -1,5 +1,6 @@
 """A graph gets the same state whether or not its turn has been continued from a checkpoint."""
 
+from collections import deque
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
@@ -115,8 +116,21 @@ def test_so_it_is_in_a_send_in_the_result_of_a_task_and_in_the_input(first, give
 
 
 def test_an_object_that_keeps_its_values_is_stored():
-    assert state_after(returning(Named(total=4, token="secret")))["value"].amount == 4
+    assert state_after(returning(Named(total=4)))["value"].amount == 4
     assert PROGRAM["warnings"] == ()
+
+
+@pytest.mark.parametrize(
+    ("value", "said"),
+    [
+        (Named(total=4, token="secret"), "'token' is private or excluded"),
+        (["receipt", ValueError("secret")], "has an exception in 'value'"),
+        (deque([1], maxlen=2), "a deque with a maxlen"),
+    ],
+)
+def test_a_value_that_loses_a_part_gives_a_warning(value, said):
+    state_after(returning(value))
+    assert [said in each and "secret" not in each for each in PROGRAM["warnings"]] == [True]
 
 
 def test_the_saver_alone_only_warns(new_saver, caplog):

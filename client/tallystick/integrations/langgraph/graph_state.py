@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import datetime
 from typing import Any, Final
 from zoneinfo import ZoneInfo
@@ -13,7 +13,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.names import is_field
-from tallystick.integrations.langgraph.round_trips import changed_field, nested_values
+from tallystick.integrations.langgraph.round_trips import changed_field, nested_values, unstored_attribute
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import Run
 
@@ -61,11 +61,30 @@ def check_stored_values(run: Run, serde: SerializerProtocol, writes: list[tuple[
                     f"the field {name!r} of a graph has a {type(value).__name__}, which is a {loaded} once the turn "
                     f"continues after a failed attempt, a wait or a crash. Use a {loaded} or a dataclass instead"
                 )
-        if any(isinstance(each, datetime) and _has_named_zone(each) for each in nested_values([output])):
-            run.warn(
-                f"a graph has a datetime with a ZoneInfo in {name!r}. LangGraph stores only its offset from UTC, so "
-                "adding days to it later ignores daylight saving time. Keep the zone's name in a field of its own"
-            )
+        for what, problem in {*filter(None, map(_loss_of, nested_values([output])))}:
+            run.warn(f"a graph has {what} in {name!r}. LangGraph {problem}")
+    return None
+
+
+def _loss_of(value: object) -> tuple[str, str] | None:
+    """Return what a value is and what LangGraph does with it, if it has lost something once the turn continues."""
+    if isinstance(value, datetime) and _has_named_zone(value):
+        return "a datetime with a ZoneInfo", (
+            "stores only its offset from UTC, so adding days to it later ignores daylight saving time. Keep the "
+            "zone's name in a field of its own"
+        )
+    if isinstance(value, BaseException):
+        return "an exception", (
+            "stores only its text, so it is a string after a failed attempt, a wait or a crash. Check which way the "
+            "graph has taken, and store the facts that later nodes need instead"
+        )
+    if isinstance(value, deque) and value.maxlen is not None:
+        return "a deque with a maxlen", "doesn't store that limit, so the deque may grow. Cut a list to length instead"
+    if name := unstored_attribute(value):
+        return f"a {type(value).__name__} whose attribute {name!r} is private or excluded", (
+            "doesn't store that attribute, so it is lost after a failed attempt, a wait or a crash. Make it a plain "
+            "field, or pass its value in `context`"
+        )
     return None
 
 

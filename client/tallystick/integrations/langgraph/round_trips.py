@@ -18,7 +18,7 @@ from uuid import UUID
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.types import Send
 
-from tallystick._model.conversion import parts_of, stored_fields
+from tallystick._model.conversion import is_model, parts_of, stored_fields
 from tallystick.integrations.langgraph import values
 
 CHECKED_VALUES: Final = 1000
@@ -62,6 +62,22 @@ def changed_field(serde: SerializerProtocol, outputs: Iterable[object]) -> Chang
         if (path := _difference(value, values.load(serde, values.dump(serde, value)))) is not None:
             return ChangedField(type(value), ".".join(path))
     return None
+
+
+def unstored_attribute(value: Any) -> str:
+    """Return the name of a model's excluded field or private attribute that has data, or else ""."""
+    if not (is_model(value) and _is_users_object(value)):
+        return ""
+    hidden = {name: field for name, field in type(value).model_fields.items() if field.exclude}
+    hidden |= value.__private_attributes__
+    return next((name for name, each in hidden.items() if _is_data(getattr(value, name, None), each.default)), "")
+
+
+def _is_data(value: object, default: object) -> bool:
+    """Return whether a value is data that its default can't replace. Other objects are mostly clients and the like."""
+    if isinstance(value, list | tuple | dict | set):
+        return bool(value) and value != default
+    return (isinstance(value, _SINGLE_VALUES) or _is_users_object(value)) and value != default
 
 
 def _difference(given: Any, loaded: Any) -> list[str] | None:
