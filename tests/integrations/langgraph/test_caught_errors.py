@@ -370,3 +370,33 @@ def test_a_subgraph_does_not_get_the_result_of_another(differ_in, is_declared):
     with pytest.raises(tallystick.Invalid, match="invokes another subgraph than before"):
         run(choose)
     assert made == ["invoice"]
+
+
+def test_a_run_warns_if_a_node_invokes_a_failed_subgraph_again():
+    subgraph = doing("card", errors=failures)
+
+    async def checkout(_state):
+        for _ in range(2):
+            with suppress(ValueError):
+                await subgraph.ainvoke(HI)
+
+    run(checkout)
+    assert made == ["card", "card"]
+    assert ["with the input of a failed one" in each for each in warnings()] == [True]
+
+
+def test_a_run_warns_if_a_task_in_a_subgraph_gets_the_result_for_another_input():
+    invoices = ["second", "first"]
+
+    @task
+    async def pay(number):
+        made.append(number)
+
+    async def settle(_state):
+        await pay(invoices.pop())
+        if invoices:
+            await tallystick.current_run().agent.sleep(20)
+
+    run(graph_of(settle))
+    assert made == ["first"]
+    assert ["another input than before" in each for each in warnings()] == [True]

@@ -6,6 +6,7 @@ import pytest
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.tools import tool
+from langgraph.cache.memory import InMemoryCache
 from langgraph.func import task
 from langgraph.types import RetryPolicy, interrupt
 
@@ -494,7 +495,7 @@ def test_tasks_never_swap_their_results_or_pay_again(kind):
     assert len(world.bank) == 2
 
 
-def test_a_loop_of_tasks_may_change_its_argument_but_is_refused_in_a_subgraph(caplog):
+def test_a_loop_of_tasks_may_change_its_argument_but_is_refused_with_a_cache(caplog):
     @task
     async def length(items):
         return len(items)
@@ -509,6 +510,9 @@ def test_a_loop_of_tasks_may_change_its_argument_but_is_refused_in_a_subgraph(ca
     assert outcome(job, answers=[True]).result == [[0, 1, 2]]
     assert "another input" not in caplog.text
     deploy(sequence(lambda: inner.ainvoke({"log": []})))
+    assert "[0, 1, 2]" in str(outcome(job, answers=[True]).result)
+    assert "another input" not in caplog.text
+    deploy(inner.copy({"cache": InMemoryCache()}))
     with pytest.raises(tallystick.Invalid, match="more than once"):
         outcome(job)
 

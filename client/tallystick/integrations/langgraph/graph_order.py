@@ -53,6 +53,10 @@ class StartOrder:
         self._series: defaultdict[str, _Series] = defaultdict(_Series)
         self._arguments: dict[str, list[_Start]] = {}
         """By the `ns` of a task, the arguments of its `@task` calls."""
+        self._inputs: dict[str, str] = {}
+        """By its `ns`, a digest of the input of each subgraph."""
+        self._key_users: dict[tuple[Part, str, str], str] = {}
+        """By a task, an input and a label, the `ns` of the last subgraph in which such a part has used a key."""
         for note in run.replay.notes.of_kind(BEGUN):
             for each in note.value.get("starts", ()):
                 self._learn(_Start(*each))
@@ -65,6 +69,7 @@ class StartOrder:
         """
         task.starts.add(ns)
         self._check(task, start := _Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
+        self._inputs[ns] = start.digest
         if is_strict and self._has_changed(start) and task.has_reply():
             task.refusal = Invalid(
                 f"{task.label} has called its model again and gives a subgraph another input than before, but would "
@@ -73,6 +78,17 @@ class StartOrder:
             )
             raise task.refusal
         self._note(start)
+
+    def check_key(self, caller: Part, ns: str, label: str) -> None:
+        """Warn if a task calls a failed subgraph again, in which this part then uses another effect key."""
+        earlier = self._key_users.get(user := (caller, self._inputs.get(ns, ""), label), ns)
+        if earlier != ns and earlier in caller.failed_subgraphs:
+            self._run.warn(
+                f"{caller.label} has invoked a subgraph with the input of a failed one, and {label} gets another "
+                "effect key there. Check whether its effect has happened twice. Leave retries to run_graph, which "
+                "continues where the error was"
+            )
+        self._key_users[user] = ns
 
     def check_arguments(self, task: Part, given: object) -> None:
         """Refuse to give a call of a `@task` the result of another."""
@@ -93,7 +109,7 @@ class StartOrder:
             other = _Start(digest_of([label, task.ns]), str(number), "")
             if self._series[other.series].at.keys() - {other.place}:
                 task.refusal = Invalid(
-                    f"{task.label} calls {label} more than once. In a subgraph or with a cache, run_graph can't see "
+                    f"{task.label} calls {label} more than once. In a graph with a cache, run_graph can't see "
                     "whether a replay swaps those results. Make that function a step, or give each call a Send"
                 )
         start = _Start(digest_of(["function", task.ns]), str(number), digest_of([label, other.digest]))

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from copy import copy
 from functools import cache, wraps
 from typing import Any, Final
 
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.pregel import Pregel
+from langgraph.types import CachePolicy
 
 from tallystick._model.digests import digest_of
 from tallystick.integrations._versions import is_at_least
@@ -46,20 +48,35 @@ _STARTING: Final[ContextVar[tuple[object, object] | None]] = ContextVar("tallyst
 
 
 @cache
-def watch_graphs() -> None:
-    """Wrap the two methods through which every graph runs, since no callback or config names the graph itself."""
+def watch_graphs(on_task_call: Callable[..., str]) -> None:
+    """Wrap the two methods through which every graph runs, since no callback or config names the graph itself.
+
+    Args:
+        on_task_call: gets the arguments of each `@task` call in a subgraph, as the key function of a cache would.
+    """
 
     def watched(method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(method)
-        def stream(graph: object, input: object, *args: object, **options: object) -> Any:  # noqa: A002 - its name
+        def stream(graph: Pregel[Any], input: object, *args: object, **options: object) -> Any:  # noqa: A002 - its name
             if CURRENT.is_narrowed:
                 _STARTING.set((graph, input))
+                graph = _with_key_function(graph, on_task_call) if graph.cache is None else graph
             return method(graph, input, *args, **options)
 
         return stream
 
     for name in ("stream", "astream"):
         setattr(Pregel, name, watched(getattr(Pregel, name)))
+
+
+def _with_key_function(graph: Pregel[Any], key_func: Callable[..., str]) -> Pregel[Any]:
+    """Return a copy whose `@task` calls go to that function. Its nodes would too, unless they have their own policy."""
+    graph, of_nodes = copy(graph), CachePolicy(key_func=lambda _input: "")
+    graph.cache_policy, graph.nodes = CachePolicy(key_func=key_func), {**graph.nodes}
+    for name, node in graph.nodes.items():
+        graph.nodes[name] = copy(node)
+        graph.nodes[name].cache_policy = of_nodes
+    return graph
 
 
 def warn_of_repeated_tasks(run: Run, found: CheckpointTuple) -> None:

@@ -282,6 +282,8 @@ class GraphTasks(BaseCallbackHandler):
             task.refusal = task.refusal or self._on_key(part.label, action)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key, is_own = True, action.name == part.scope.inside
+            if not task.is_function and (callers := self._tasks_around(task)):
+                self._order.check_key(callers[0], task.graph_ns, part.label)
             if not part.is_call:
                 self._on_loop(partial(note_in_outer_tasks, self._tasks_around(part), part.label))
             elif is_own:

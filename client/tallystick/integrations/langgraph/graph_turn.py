@@ -113,10 +113,12 @@ async def run_graph(
 ) -> Any:
     """Run one turn of a compiled graph in a workflow, and return the graph's output.
 
-    A finished task of the graph isn't repeated after a crash once it is stored. If hundreds of parallel turns
-    finish at once, that can take seconds, so give their model calls a limit on concurrency. LangGraph returns the
-    result of a `@task` before it stores it. If a crash comes between the two and the `@task` then has another result,
-    the run gets a warning. A step has no such gap, so compute the amount of a payment in a step.
+    A finished task of the graph isn't repeated after a crash once it is stored. If hundreds of parallel turns finish at
+    once, that can take seconds, so give their model calls a limit on concurrency. LangGraph returns the result of a
+    `@task` before it stores it. If a crash comes between the two and the `@task` then has another result, the run gets
+    a warning. A step has no such gap, so compute the amount of a payment in a step. In a graph with a `cache`, a node
+    may call each `@task` only once, and its arguments aren't compared with those of an earlier attempt.
+
     Interrupts become questions and suspend the run.
 
     The tokens of models go to the run's output. When the graph ends, fails or is interrupted, that text is made to
@@ -137,8 +139,10 @@ async def run_graph(
     After a failed attempt, a wait or a crash, a turn continues from its checkpoint. So a tuple in the state becomes a
     list, a `Counter` becomes a dict, a `datetime` keeps only the offset of its time zone, and all fields of a model
     count as set. The result comes from the checkpoint too. A field with `UntrackedValue` is then empty, so pass such
-    values in `context`. A task fails if it returns a model or dataclass that would be loaded with other values. What a
-    node changes in place is stored only once the tasks beside it have finished too, so return such changes instead.
+    values in `context`. A task fails if it returns a model or dataclass that would be loaded with other values. An
+    exception comes back as its text, an excluded field or a private attribute as its default, and a `deque` without its
+    `maxlen`, so the run warns of these. What a node changes in place is stored only once the tasks beside it have
+    finished too, so return such changes instead.
 
     The `recursion_limit` counts from the turn's input, its last answer or the run's last retry. In a subgraph, and for
     `RemainingSteps`, a wait, a failed attempt or a crash also begins a new count.
@@ -258,7 +262,7 @@ async def run_graph(
     saver = graph.checkpointer or TallystickSaver(agent.client, allowed_types=allowed_types)
     if not isinstance(saver, TallystickSaver):
         raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
-    watch_graphs()
+    watch_graphs(check_task_call)
     settings = merge_configs(graph.config, config).get("configurable", {})
     options = with_inherited(LoopOptions(model_calls, tool_calls, price))
     task, prompt = asyncio.current_task(), prompt_digest(input)
