@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from langgraph.errors import NodeError
-from langgraph.graph import START
-from langgraph.types import interrupt
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, Send, interrupt
 
 import tallystick
 from tallystick.integrations._versions import is_at_least
@@ -24,6 +24,7 @@ from tests.integrations.langgraph.test_caught_errors import (
     run_killed,
     send_invoice,
     warnings,
+    with_key,
 )
 from tests.integrations.loop_checks import execute
 
@@ -138,3 +139,76 @@ def test_the_next_attempt_repeats_a_node_whose_handler_has_passed_on_its_error(e
     assert execute(body, retries=int(error is ValueError or how == "sleeps first")) == "Paid."
     assert made == ["declined", *["invoice"] * (how == "works first"), "card", "ship"]
     assert ["has done work" in each for each in warnings()] == [True] * (how == "works first")
+
+
+async def with_own_key(_state):
+    assert tallystick.current_run().effect_key
+    pay_by_card()
+
+
+async def in_tool(_state):
+    await with_key.ainvoke({})
+
+
+async def after_step(_state):
+    await invoice()
+    pay_by_card()
+
+
+async def before_step(_state):
+    pay_by_card()
+    await invoice()
+
+
+def after_inner_node():
+    async def bill(_state):
+        await invoice()
+
+    async def pay(_state):
+        await tallystick.current_run().agent.sleep(20)
+        pay_by_card()
+
+    return StateGraph(MessagesState).add_sequence([bill, pay]).add_edge(START, "bill").compile()
+
+
+REPEATED = {
+    "own key": lambda: with_own_key,
+    "tool": lambda: in_tool,
+    "step": lambda: after_step,
+    "subgraph": lambda: graph_of(with_own_key),
+    "finished node of a subgraph": after_inner_node,
+    "no effect yet": lambda: before_step,
+}
+
+
+@from_1_3
+@pytest.mark.parametrize("node", REPEATED)
+@pytest.mark.parametrize("pause_s", [0, 20])
+def test_a_run_warns_if_a_handler_leads_back_to_a_node_that_had_begun_an_effect(node, pause_s):
+    async def handler(_state):
+        await tallystick.current_run().agent.sleep(pause_s)
+        return Command(goto="node")
+
+    run(REPEATED[node](), {"error_handler": handler})
+    assert [each for each in made if each != "invoice"] == ["declined", "card"]
+    assert ["runs again after its error_handler" in each for each in warnings()] == [True] * (node != "no effect yet")
+
+
+@from_1_3
+def test_a_handled_error_gives_no_warning_for_a_parallel_task_or_a_later_turn():
+    async def pay(pause_s):
+        await asyncio.sleep(pause_s)
+        await with_own_key(None)
+
+    async def handler(_state):
+        made.append("apology")
+
+    builder = StateGraph(MessagesState).add_node("pay", pay, error_handler=handler)
+    graph = builder.add_conditional_edges(START, lambda _: [Send("pay", 0), Send("pay", 1)]).compile()
+
+    async def body(agent):
+        for _ in range(2):
+            await run_graph(agent, graph, HI)
+
+    execute(body)
+    assert (sorted(made), warnings()) == (["apology", "card", "card", "card", "declined"], [])

@@ -15,6 +15,7 @@ from langgraph.checkpoint.serde.types import ERROR
 from tallystick._model.digests import digest_of
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_parts import Part
+from tallystick.integrations.langgraph.graph_tools import begun_labels
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.retries.failed_calls import remembered_error
@@ -31,6 +32,14 @@ class ErrorHandlers:
         self._run, self._notes = run, run.replay.notes
         self._errors: dict[str, Exception] = {}
         """By the id of its node, the error that each handler gets."""
+        self._nodes: dict[str, tuple[Part, str]] = {}
+        """By its id, the last attempt at each task, and the name of its turn."""
+
+    def task_begins(self, task: Part, turn: str) -> None:
+        """Remember a task, since LangGraph reports a handled error with only its id."""
+        self._nodes[task.ns.rpartition(":")[2]] = task, turn
+        if task.is_handler:
+            self._handler_begins(task)
 
     def note_error(self, node_id: str, error: Exception, marks: list[tuple[str, Any]]) -> None:
         """Note a node's error, and the writes that send it to the handler.
@@ -39,8 +48,26 @@ class ErrorHandlers:
         """
         self._errors[node_id] = error
         self._store(_error_key(node_id), {"error": stored_error(error), "marks": [list(each) for each in marks]})
+        if node_id in self._nodes:
+            self._run.loop.call_soon_threadsafe(self._note_effects, *self._nodes[node_id])
 
-    def handler_begins(self, handler: Part) -> None:
+    def _note_effects(self, node: Part, turn: str) -> None:
+        labels = begun_labels(node) | ({node.label} if node.has_used_key else set())
+        if labels and not self._notes.get(BEGUN, key := _effects_key(node, turn)):
+            self._notes.add(BEGUN, key, {"step": node.graph_step, "labels": [*sorted(labels)]})
+
+    def check_key(self, label: str, tasks: list[Part], turn: str) -> None:
+        """Warn if a part inside these tasks takes an effect key, and a handler has led back to one of them."""
+        for task in tasks:
+            failed = self._notes.get(BEGUN, _effects_key(task, turn))
+            if failed and failed.value["step"] < task.graph_step and label in failed.value["labels"]:
+                self._run.warn(
+                    f"{task.label} has failed after it began an effect, and runs again after its error_handler. Its "
+                    "effects now get other keys, so check whether one has happened twice. To keep the keys, let the "
+                    "handler raise the error, or give the effect a step with once_per"
+                )
+
+    def _handler_begins(self, handler: Part) -> None:
         """Note which node a handler belongs to, since its writes don't say that."""
         node_id, own_id = _ids(handler)
         if self._notes.get(BEGUN, key := _handler_key(own_id)) is None:
@@ -104,6 +131,10 @@ def _ids(handler: Part) -> tuple[str, str]:
 
 def _error_key(node_id: str) -> str:
     return digest_of(["handled error", node_id])
+
+
+def _effects_key(node: Part, turn: str) -> str:
+    return digest_of(["effects of handled node", turn, node.graph_ns, node.label])
 
 
 def _handler_key(task_id: str) -> str:

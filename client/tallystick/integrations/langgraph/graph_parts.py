@@ -25,6 +25,7 @@ class Part:
     Attributes:
         ns, task: LangGraph's name for its task, and the name of that task's scope.
         outer: the scope that has called it.
+        graph_step: the number of the step of its graph in which a task runs.
         request: a digest of the call with its arguments, by which its retry is known.
         place: names the caller and the model of a call, and counts such calls in this invocation.
         inner: the calls that it has begun.
@@ -59,6 +60,7 @@ class Part:
     outer: Scope
     retry: RetryPolicy
     model: str = ""
+    graph_step: int = 0
     request: str = ""
     place: tuple[str, int] = ("", 0)
     used: PartialUsage | None = None

@@ -61,9 +61,7 @@ from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
 from tallystick.integrations.langgraph.graph_secrets import check_tool_input
 from tallystick.integrations.langgraph.graph_settling import Settling
-from tallystick.integrations.langgraph.graph_shape import (
-    SEND_AGAIN,
-)
+from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN
 from tallystick.integrations.langgraph.graph_storage import SubgraphStorage
 from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
 from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, warn_of_repeated_tasks
@@ -282,7 +280,8 @@ class GraphTasks(BaseCallbackHandler):
             task.refusal = task.refusal or self._on_key(part.label, action)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key, is_own = True, action.name == part.scope.inside
-            if not task.is_function and (callers := self._tasks_around(task)):
+            self._handlers.check_key(part.label, [task, *(callers := self._tasks_around(task))], self._turn)
+            if callers and not task.is_function:
                 self._order.check_key(callers[0], task.graph_ns, part.label)
             if not part.is_call:
                 self._on_loop(partial(note_in_outer_tasks, self._tasks_around(part), part.label))
@@ -355,8 +354,7 @@ class GraphTasks(BaseCallbackHandler):
             if parent is self._root and self._recursion:
                 self._recursion.check(metadata["langgraph_step"])
             part.is_function, part.is_handler = path[-1] is True, len(path) > 3 and path[-1] is False
-            if part.is_handler:
-                self._handlers.handler_begins(part)
+            self._handlers.task_begins(part, self._turn)
             if part.is_function:
                 is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
                 warn_if_uneven(parent, part.label)
@@ -583,6 +581,7 @@ class GraphTasks(BaseCallbackHandler):
         scope = self._scope(tasks, call_name(self._run.name, label, digest, 1))
         scope.may_suspend &= is_watched
         part = self._parts[ns] = Part(label, ns, scope.inside, scope, outer, self._options.model)
+        part.graph_step = metadata["langgraph_step"]
         return part
 
     def _begin_call(

@@ -60,6 +60,11 @@ def note_in_outer_tasks(around: Iterable[Part], label: str) -> None:
             _notes(outer).add(*_Begun(label, starts=str(len(outer.starts))))
 
 
+def begun_labels(task: Part) -> set[str]:
+    """Return the labels of the tools, and of the inner tasks with effects, that any attempt at a task has begun."""
+    return {each.label for each in _begun(task)}
+
+
 def forget_begun_tools(task: Part) -> None:
     """Withdraw the notes of a task."""
     _notes(task).withdraw()

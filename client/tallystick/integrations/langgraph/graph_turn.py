@@ -152,8 +152,9 @@ async def run_graph(
     the work of such a tool in a step. The timeout of `asyncio.wait_for` around a subgraph isn't stored either.
 
     An `error_handler` gets the same error in each replay. If it raises that error, or another one `from` it, the next
-    attempt repeats its node. After any other error, the next attempt repeats only the handler. A node's own `timeout`
-    includes its waits for permits, unlike the `timeout_s` of `model_calls` and `tool_calls`.
+    attempt repeats its node. After any other error, the next attempt repeats only the handler. If a handler leads back
+    to its node with `goto`, the node's effects get new keys and the run warns. A node's own `timeout` includes its
+    waits for permits, unlike the `timeout_s` of `model_calls` and `tool_calls`.
 
     After a cancel, a plain `def` node or tool gets `Cancelled` at its next call of a model, a tool or a step.
 
