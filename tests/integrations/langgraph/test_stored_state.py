@@ -2,7 +2,7 @@
 
 from collections import deque
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 from typing import Any
@@ -59,7 +59,13 @@ class Order(BaseModel):
     lines: list[Aliased]
 
 
-CLASSES = [Aliased, Named, Converting, Doubling, Order]
+@dataclass
+class Derived:
+    amount: int
+    cents: int = field(init=False, default=0)
+
+
+CLASSES = [Derived, Aliased, Named, Converting, Doubling, Order]
 
 
 async def wait(_state):
@@ -125,6 +131,7 @@ def test_an_object_that_keeps_its_values_is_stored():
     [
         (Named(total=4, token="secret"), "'token' is private or excluded"),
         (["receipt", ValueError("secret")], "has an exception in 'value'"),
+        (Derived(4), "whose field 'cents' has init=False"),
         (deque([1], maxlen=2), "a deque with a maxlen"),
     ],
 )

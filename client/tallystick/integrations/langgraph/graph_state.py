@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
+from dataclasses import fields, is_dataclass
 from datetime import datetime
 from typing import Any, Final
 from zoneinfo import ZoneInfo
@@ -80,6 +81,11 @@ def _loss_of(value: object) -> tuple[str, str] | None:
         )
     if isinstance(value, deque) and value.maxlen is not None:
         return "a deque with a maxlen", "doesn't store that limit, so the deque may grow. Cut a list to length instead"
+    if is_dataclass(value) and (name := next((each.name for each in fields(value) if not each.init), "")):
+        return f"a {type(value).__name__} whose field {name!r} has init=False", (
+            "passes all stored fields to the class, so it can't create that object again after a failed attempt, a "
+            "wait or a crash. Give the field a default instead, or make it a property"
+        )
     if name := unstored_attribute(value):
         return f"a {type(value).__name__} whose attribute {name!r} is private or excluded", (
             "doesn't store that attribute, so it is lost after a failed attempt, a wait or a crash. Make it a plain "
