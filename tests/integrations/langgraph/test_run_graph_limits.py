@@ -343,6 +343,48 @@ async def test_a_cancelled_tool_keeps_its_permit_until_its_thread_ends(endpoints
         assert await run.result(timeout_s=WITHIN_S) == [True, "hello"]
 
 
+@tallystick.workflow
+async def turn_with_fallback(agent):
+    seen, has_ended = [], threading.Event()
+
+    def node(_state):
+        try:
+            MODEL.invoke("one")
+        except BaseException as error:
+            seen.append(type(error).__name__)
+            raise
+        finally:
+            has_ended.set()
+
+    graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
+    with suppress(asyncio.CancelledError):
+        await run_graph(agent, graph, {"messages": []}, model_calls={"limit": ONE})
+    assert await asyncio.to_thread(has_ended.wait, WITHIN_S)
+    return seen
+
+
+@tallystick.workflow
+async def holds_permit(agent):
+    async with agent.limit(ONE):
+        await agent.receive()
+
+
+async def test_a_thread_that_waits_for_a_permit_gets_the_cancel(endpoints, namespace):
+    async def has_permits(count):
+        return len([each async for each in client.permits()]) == count
+
+    async with (
+        tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client,
+        client.worker(turn_with_fallback, holds_permit),
+    ):
+        await client.agent("holder").start(holds_permit)
+        await until(lambda: has_permits(1))
+        run = await client.agent("a").start(turn_with_fallback)
+        await until(lambda: has_permits(2))
+        await run.cancel()
+        assert await run.result(timeout_s=WITHIN_S) == ["Cancelled"]
+
+
 @simulated()
 async def test_the_child_of_a_waiting_tool_gets_its_permit(cluster, client):
     async with client.worker(tools_turn, asks_in_child):

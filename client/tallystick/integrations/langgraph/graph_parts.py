@@ -12,10 +12,13 @@ from pydantic_core import to_jsonable_python
 
 from tallystick.errors import Invalid, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
+from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations._loops.moved_keys import began_with_own_key
 from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
+from tallystick.runs.threads import POOL_TASK
+from tallystick.workflows.values import Cancelled
 
 
 @dataclass(eq=False)
@@ -137,6 +140,14 @@ class Part:
         """Stop a subgraph that has outlived this attempt, since the next attempt continues it."""
         if self.has_raised:
             raise RuntimeError(f"{self.label} no longer waits for this subgraph")
+
+    def cancel_of_thread(self) -> Cancelled:
+        """Return the error that ends the calling thread, for which the graph no longer waits."""
+        if is_cancelled(self.scope):  # The steps of its cleanup must not get the cancel again.
+            cancels = self.scope.run.cancels
+            POOL_TASK.set(task := POOL_TASK.get() or cancels.new_task())
+            cancels.take(task, Cancelled)
+        return Cancelled()
 
     def refuse(self, message: str) -> Invalid:
         """Return an error that also ends the task if its code catches it."""

@@ -16,6 +16,7 @@ from langchain_core.tracers.context import register_configure_hook
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.integrations.langgraph.graph_open_streams import OpenStreams
+from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.call import Call
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.limits.permits import STREAMS, Permit, Permits, permits_of
@@ -30,6 +31,10 @@ _LIMITING: Final[ContextVar[GraphPermits | None]] = ContextVar("tallystick_graph
 register_configure_hook(_LIMITING, inheritable=True)
 _OPEN_STREAMS: Final[ContextVar[OpenStreams | None]] = ContextVar("tallystick_graph_streams", default=None)
 register_configure_hook(_OPEN_STREAMS, inheritable=True)
+
+
+class _UnwantedCallError(RuntimeError):
+    """The task of a call was cancelled while the call waited for its permit."""
 
 
 class _Wanted(NamedTuple):
@@ -67,26 +72,23 @@ class GraphPermits(BaseCallbackHandler):
             STREAMS.set(outer)
 
     def begin(
-        self,
-        run_id: UUID,
-        caller: UUID | None,
-        limit: StepLimit,
-        scope: Scope,
-        on_taken: Callable[[], None],
-        can_move: Callable[[], bool],
+        self, run_id: UUID, caller: UUID | None, limit: StepLimit, part: Part, on_taken: Callable[[], None]
     ) -> None:
         """Record that a call needs a permit. A thread waits here, since LangChain would ignore a coroutine's error."""
-        key, units = limit.key_and_units({})
+        scope, (key, units) = part.scope, limit.key_and_units({})
         around, streams, loop = self.around(scope), self._of_streams(caller), running_loop()
         permit = Permit(self._permits, limit.limit, key, units, scope.inside, around=around, streams=streams)
-        self._of_scope[scope], permit.can_move, permit.is_shared = permit, can_move, True
+        self._of_scope[scope], permit.can_move, permit.is_shared = permit, part.is_only_call, True
         # A node may have its own event loop, whose other calls couldn't end if this one blocked it.
         may_block = loop is None or not (loop is self._run.loop or self._on_loops.get(loop))
         self._wanted[run_id] = _Wanted(permit, scope, on_taken, loop)
         if loop:
             self._on_loops.setdefault(loop, set()).add(run_id)
         if may_block:
-            run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id))
+            try:
+                run_with_callbacks(self._run.loop, self._run.submit, lambda _: self._take(run_id))
+            except _UnwantedCallError:  # An `except Exception` in the node must not take this for a failure.
+                raise part.cancel_of_thread() from None
 
     def watch_model(self, run_id: UUID) -> None:
         """Let a model call keep its permit while it works on a thread, as `ainvoke` of a blocking model does."""
@@ -141,8 +143,8 @@ class GraphPermits(BaseCallbackHandler):
                 # A task's result waits for the run's notes. If calls outran those, a crash would repeat many calls.
                 await self._write_notes()
             self._run.check_running()
-            if wanted.permit.is_over:  # Its task was cancelled while its thread waited.
-                raise RuntimeError("the graph no longer waits for this call")
+            if wanted.permit.is_over:
+                raise _UnwantedCallError("the graph no longer waits for this call")
             wanted.on_taken()
 
     async def on_llm_start(self, *_: Any, run_id: UUID, **_event: Any) -> None:

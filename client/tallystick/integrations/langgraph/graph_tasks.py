@@ -84,13 +84,12 @@ from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
-from tallystick.runs.threads import POOL_TASK
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows import cancellation
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.uncounted_calls import watching_calls
-from tallystick.workflows.values import Cancelled, Suspended
+from tallystick.workflows.values import Suspended
 
 _THREAD_WAITS_S: Final = 1.0
 """How long a tool's thread waits for a note. The event loop that writes it may itself be waiting for that thread."""
@@ -616,7 +615,7 @@ class GraphTasks(BaseCallbackHandler):
             self._failing.errors[run_id] = error
         elif self.permits and retry.limit:
             on_taken = partial(self._start_with_permit, run_id, part)
-            self.permits.begin(run_id, event.get("parent_run_id"), retry.limit, part.scope, on_taken, part.is_only_call)
+            self.permits.begin(run_id, event.get("parent_run_id"), retry.limit, part, on_taken)
         return part
 
     def _start_with_permit(self, run_id: UUID, part: Part) -> None:
@@ -669,12 +668,8 @@ class GraphTasks(BaseCallbackHandler):
 
     def _stop_cut_thread(self) -> None:
         """Raise the graph's cancel in a thread that has outlasted it, unless that thread is cleaning up."""
-        if not self._was_cut or running_loop() is self._run.loop or cancellation.is_cancel(sys.exception()):
-            return
-        if is_cancelled(self._root.scope):  # The steps of its cleanup must not get the cancel again.
-            POOL_TASK.set(task := POOL_TASK.get() or self._run.cancels.new_task())
-            self._run.cancels.take(task, Cancelled)
-        raise Cancelled
+        if self._was_cut and running_loop() is not self._run.loop and not cancellation.is_cancel(sys.exception()):
+            raise self._root.cancel_of_thread()
 
     def _end(self, run_id: UUID, error: BaseException | None, *, is_abandoned: bool = False) -> None:
         """End a part. It is abandoned if its caller has ended without a cancel."""
