@@ -1,5 +1,6 @@
 # Everything runs in .venv, which `make setup` builds from what pyproject.toml declares.
-PYTHON ?= python3
+# Two libraries lack wheels for the newest Python, so the version in .python-version comes first.
+PYTHON ?= $(shell for each in python$$(cat .python-version) python3; do $$each -V >/dev/null 2>&1 && break; done; echo $$each)
 VENV ?= .venv
 BIN := $(VENV)/bin
 # Nodes are started hundreds of times here: what Python compiles is kept, even where the environment says not to.
@@ -87,7 +88,7 @@ test-langgraph-suite: setup   ## LangGraph's own tests, from its source package,
 test-deploy: setup   ## the files in deploy/; needs the programs that .ci/run installs
 	$(BIN)/python -m pytest -m '' tests/deploy
 
-test-image: setup   ## builds the container images and runs a node and a worker; needs root, Python 3.11, buildah and debootstrap
+test-image: setup   ## builds the container images and runs a node and a worker; needs root, buildah and debootstrap
 	tests/image/download-inputs $(BIN)/python
 	$(BIN)/python -m pytest -n0 tests/image
 

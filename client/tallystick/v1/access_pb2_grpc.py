@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import access_pb2 as tallystick_dot_v1_dot_access__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AccessServiceStub(object):
+class AccessServiceStub:
     """The access rules of the cluster: one JSON document.
     """
 
@@ -52,7 +52,7 @@ class AccessServiceStub(object):
                 _registered_method=True)
 
 
-class AccessServiceServicer(object):
+class AccessServiceServicer:
     """The access rules of the cluster: one JSON document.
     """
 
@@ -104,7 +104,7 @@ def add_AccessServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AccessService(object):
+class AccessService:
     """The access rules of the cluster: one JSON document.
     """
 

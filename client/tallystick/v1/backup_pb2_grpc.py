@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import backup_pb2 as tallystick_dot_v1_dot_backup__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class BackupServiceStub(object):
+class BackupServiceStub:
     """Backups of all data of a cluster, across namespaces.
     """
 
@@ -42,7 +42,7 @@ class BackupServiceStub(object):
                 _registered_method=True)
 
 
-class BackupServiceServicer(object):
+class BackupServiceServicer:
     """Backups of all data of a cluster, across namespaces.
     """
 
@@ -69,7 +69,7 @@ def add_BackupServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class BackupService(object):
+class BackupService:
     """Backups of all data of a cluster, across namespaces.
     """
 

@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import branch_pb2 as tallystick_dot_v1_dot_branch__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class BranchServiceStub(object):
+class BranchServiceStub:
     """A branch is a log that starts at a point of another log of the same agent and shares its history. Read and write it
     like any log, through the other services, by setting `AgentRef.branch`.
     """
@@ -68,7 +68,7 @@ class BranchServiceStub(object):
                 _registered_method=True)
 
 
-class BranchServiceServicer(object):
+class BranchServiceServicer:
     """A branch is a log that starts at a point of another log of the same agent and shares its history. Read and write it
     like any log, through the other services, by setting `AgentRef.branch`.
     """
@@ -156,7 +156,7 @@ def add_BranchServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class BranchService(object):
+class BranchService:
     """A branch is a log that starts at a point of another log of the same agent and shares its history. Read and write it
     like any log, through the other services, by setting `AgentRef.branch`.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import calls_pb2 as tallystick_dot_v1_dot_calls__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CallServiceStub(object):
+class CallServiceStub:
     """Multiplexes the unary methods of all services over one stream, several calls per message, because a separate gRPC
     call costs more CPU than an append. It is optional: a call behaves the same either way.
 
@@ -53,7 +53,7 @@ class CallServiceStub(object):
                 _registered_method=True)
 
 
-class CallServiceServicer(object):
+class CallServiceServicer:
     """Multiplexes the unary methods of all services over one stream, several calls per message, because a separate gRPC
     call costs more CPU than an append. It is optional: a call behaves the same either way.
 
@@ -90,7 +90,7 @@ def add_CallServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CallService(object):
+class CallService:
     """Multiplexes the unary methods of all services over one stream, several calls per message, because a separate gRPC
     call costs more CPU than an append. It is optional: a call behaves the same either way.
 

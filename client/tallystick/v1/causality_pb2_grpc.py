@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import causality_pb2 as tallystick_dot_v1_dot_causality__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CausalityServiceStub(object):
+class CausalityServiceStub:
     """Happened-before order of mutations, and detection of changes to data that was read earlier.
     """
 
@@ -52,7 +52,7 @@ class CausalityServiceStub(object):
                 _registered_method=True)
 
 
-class CausalityServiceServicer(object):
+class CausalityServiceServicer:
     """Happened-before order of mutations, and detection of changes to data that was read earlier.
     """
 
@@ -104,7 +104,7 @@ def add_CausalityServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CausalityService(object):
+class CausalityService:
     """Happened-before order of mutations, and detection of changes to data that was read earlier.
     """
 

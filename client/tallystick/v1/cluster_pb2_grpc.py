@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import cluster_pb2 as tallystick_dot_v1_dot_cluster__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ClusterServiceStub(object):
+class ClusterServiceStub:
     """Status and health of the cluster.
     """
 
@@ -42,7 +42,7 @@ class ClusterServiceStub(object):
                 _registered_method=True)
 
 
-class ClusterServiceServicer(object):
+class ClusterServiceServicer:
     """Status and health of the cluster.
     """
 
@@ -68,7 +68,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ClusterService(object):
+class ClusterService:
     """Status and health of the cluster.
     """
 
@@ -100,7 +100,7 @@ class ClusterService(object):
             _registered_method=True)
 
 
-class MemberServiceStub(object):
+class MemberServiceStub:
     """Cluster membership. A separate service, so that permission to read the status need not include changing members.
     Members change one at a time, and each change is committed through the log.
     """
@@ -138,7 +138,7 @@ class MemberServiceStub(object):
                 _registered_method=True)
 
 
-class MemberServiceServicer(object):
+class MemberServiceServicer:
     """Cluster membership. A separate service, so that permission to read the status need not include changing members.
     Members change one at a time, and each change is committed through the log.
     """
@@ -211,7 +211,7 @@ def add_MemberServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class MemberService(object):
+class MemberService:
     """Cluster membership. A separate service, so that permission to read the status need not include changing members.
     Members change one at a time, and each change is committed through the log.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import context_pb2 as tallystick_dot_v1_dot_context__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ContextServiceStub(object):
+class ContextServiceStub:
     """Shared contexts: CRDT documents that several agents edit. Creating, deleting and compacting a context are committed
     through the replicated log. Edits are not: any node accepts them immediately, and replicas converge. In this file,
     `epoch` is the document generation, which each compaction increments.
@@ -146,7 +146,7 @@ class ContextServiceStub(object):
                 _registered_method=True)
 
 
-class ContextServiceServicer(object):
+class ContextServiceServicer:
     """Shared contexts: CRDT documents that several agents edit. Creating, deleting and compacting a context are committed
     through the replicated log. Edits are not: any node accepts them immediately, and replicas converge. In this file,
     `epoch` is the document generation, which each compaction increments.
@@ -412,7 +412,7 @@ def add_ContextServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ContextService(object):
+class ContextService:
     """Shared contexts: CRDT documents that several agents edit. Creating, deleting and compacting a context are committed
     through the replicated log. Edits are not: any node accepts them immediately, and replicas converge. In this file,
     `epoch` is the document generation, which each compaction increments.

@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import erasure_pb2 as tallystick_dot_v1_dot_erasure__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ErasureServiceStub(object):
+class ErasureServiceStub:
     """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4.
     """
 
@@ -47,7 +47,7 @@ class ErasureServiceStub(object):
                 _registered_method=True)
 
 
-class ErasureServiceServicer(object):
+class ErasureServiceServicer:
     """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4.
     """
 
@@ -87,7 +87,7 @@ def add_ErasureServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ErasureService(object):
+class ErasureService:
     """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4.
     """
 

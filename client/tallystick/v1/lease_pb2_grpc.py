@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import lease_pb2 as tallystick_dot_v1_dot_lease__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class LeaseServiceStub(object):
+class LeaseServiceStub:
     """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
@@ -69,7 +69,7 @@ class LeaseServiceStub(object):
                 _registered_method=True)
 
 
-class LeaseServiceServicer(object):
+class LeaseServiceServicer:
     """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
@@ -155,7 +155,7 @@ def add_LeaseServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class LeaseService(object):
+class LeaseService:
     """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.

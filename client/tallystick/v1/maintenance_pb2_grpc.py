@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import maintenance_pb2 as tallystick_dot_v1_dot_maintenance__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class MaintenanceServiceStub(object):
+class MaintenanceServiceStub:
     """Maintenance of the files of one node.
     """
 
@@ -42,7 +42,7 @@ class MaintenanceServiceStub(object):
                 _registered_method=True)
 
 
-class MaintenanceServiceServicer(object):
+class MaintenanceServiceServicer:
     """Maintenance of the files of one node.
     """
 
@@ -70,7 +70,7 @@ def add_MaintenanceServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class MaintenanceService(object):
+class MaintenanceService:
     """Maintenance of the files of one node.
     """
 

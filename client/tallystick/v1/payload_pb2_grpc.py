@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import payload_pb2 as tallystick_dot_v1_dot_payload__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class PayloadServiceStub(object):
+class PayloadServiceStub:
     """Payloads are large values, split into chunks that are deduplicated per namespace by SHA-256. An agent's data refers
     to a payload with the JSON object {"$payload": "<id in hex>", "size_bytes": n}. An unreferenced payload is
     garbage-collected once it has been untouched for a grace period.
@@ -73,7 +73,7 @@ class PayloadServiceStub(object):
                 _registered_method=True)
 
 
-class PayloadServiceServicer(object):
+class PayloadServiceServicer:
     """Payloads are large values, split into chunks that are deduplicated per namespace by SHA-256. An agent's data refers
     to a payload with the JSON object {"$payload": "<id in hex>", "size_bytes": n}. An unreferenced payload is
     garbage-collected once it has been untouched for a grace period.
@@ -165,7 +165,7 @@ def add_PayloadServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PayloadService(object):
+class PayloadService:
     """Payloads are large values, split into chunks that are deduplicated per namespace by SHA-256. An agent's data refers
     to a payload with the JSON object {"$payload": "<id in hex>", "size_bytes": n}. An unreferenced payload is
     garbage-collected once it has been untouched for a grace period.

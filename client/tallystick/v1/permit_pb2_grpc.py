@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import permit_pb2 as tallystick_dot_v1_dot_permit__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class PermitServiceStub(object):
+class PermitServiceStub:
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
     Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
@@ -63,7 +63,7 @@ class PermitServiceStub(object):
                 _registered_method=True)
 
 
-class PermitServiceServicer(object):
+class PermitServiceServicer:
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
     Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """
@@ -139,7 +139,7 @@ def add_PermitServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PermitService(object):
+class PermitService:
     """Limits on concurrency and rate that hold across workers. A limit isn't stored: each request carries its numbers.
     Each key of a limit has a queue, in which an agent has one place for each `around`. All reads are linearizable.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import reads_pb2 as tallystick_dot_v1_dot_reads__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ReadServiceStub(object):
+class ReadServiceStub:
     """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
     of the first three methods can be computed from `StateService`.
     """
@@ -63,7 +63,7 @@ class ReadServiceStub(object):
                 _registered_method=True)
 
 
-class ReadServiceServicer(object):
+class ReadServiceServicer:
     """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
     of the first three methods can be computed from `StateService`.
     """
@@ -140,7 +140,7 @@ def add_ReadServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ReadService(object):
+class ReadService:
     """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
     of the first three methods can be computed from `StateService`.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import retention_pb2 as tallystick_dot_v1_dot_retention__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RetentionServiceStub(object):
+class RetentionServiceStub:
     """Retention limits the history that a namespace keeps. Compaction removes the oldest mutations of a log, and keeps the
     state, hash and time of the newest removed one. Reads before that point are refused as COMPACTED. Pinned checkpoints
     and team checkpoints stay readable. Mutations that a branch, a turn or a lease holder needs are not removed.
@@ -74,7 +74,7 @@ class RetentionServiceStub(object):
                 _registered_method=True)
 
 
-class RetentionServiceServicer(object):
+class RetentionServiceServicer:
     """Retention limits the history that a namespace keeps. Compaction removes the oldest mutations of a log, and keeps the
     state, hash and time of the newest removed one. Reads before that point are refused as COMPACTED. Pinned checkpoints
     and team checkpoints stay readable. Mutations that a branch, a turn or a lease holder needs are not removed.
@@ -173,7 +173,7 @@ def add_RetentionServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RetentionService(object):
+class RetentionService:
     """Retention limits the history that a namespace keeps. Compaction removes the oldest mutations of a log, and keeps the
     state, hash and time of the newest removed one. Reads before that point are refused as COMPACTED. Pinned checkpoints
     and team checkpoints stay readable. Mutations that a branch, a turn or a lease holder needs are not removed.

@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import schema_pb2 as tallystick_dot_v1_dot_schema__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class SchemaServiceStub(object):
+class SchemaServiceStub:
     """A registry of JSON Schemas for custom events (by kind) and agent states (by name prefix). The versions of a subject
     are numbered 1, 2, 3, ... and are immutable. A node validates a write before it proposes it.
     """
@@ -58,7 +58,7 @@ class SchemaServiceStub(object):
                 _registered_method=True)
 
 
-class SchemaServiceServicer(object):
+class SchemaServiceServicer:
     """A registry of JSON Schemas for custom events (by kind) and agent states (by name prefix). The versions of a subject
     are numbered 1, 2, 3, ... and are immutable. A node validates a write before it proposes it.
     """
@@ -121,7 +121,7 @@ def add_SchemaServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class SchemaService(object):
+class SchemaService:
     """A registry of JSON Schemas for custom events (by kind) and agent states (by name prefix). The versions of a subject
     are numbered 1, 2, 3, ... and are immutable. A node validates a write before it proposes it.
     """

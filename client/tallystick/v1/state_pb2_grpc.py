@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import state_pb2 as tallystick_dot_v1_dot_state__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class StateServiceStub(object):
+class StateServiceStub:
     """Agents' logs, states and checkpoints. All writes are committed through the replicated log.
     """
 
@@ -92,7 +92,7 @@ class StateServiceStub(object):
                 _registered_method=True)
 
 
-class StateServiceServicer(object):
+class StateServiceServicer:
     """Agents' logs, states and checkpoints. All writes are committed through the replicated log.
     """
 
@@ -235,7 +235,7 @@ def add_StateServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class StateService(object):
+class StateService:
     """Agents' logs, states and checkpoints. All writes are committed through the replicated log.
     """
 

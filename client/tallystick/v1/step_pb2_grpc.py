@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import step_pb2 as tallystick_dot_v1_dot_step__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class StepServiceStub(object):
+class StepServiceStub:
     """A step records a side effect in an agent's log: its start before the effect runs, and its result afterwards. A turn
     is a range of the log; between turns the agent is idle. Both are mutations of reserved kinds, which appends may not
     use: step.begun, step.completed, step.failed, turn.begun, turn.ended.
@@ -74,7 +74,7 @@ class StepServiceStub(object):
                 _registered_method=True)
 
 
-class StepServiceServicer(object):
+class StepServiceServicer:
     """A step records a side effect in an agent's log: its start before the effect runs, and its result afterwards. A turn
     is a range of the log; between turns the agent is idle. Both are mutations of reserved kinds, which appends may not
     use: step.begun, step.completed, step.failed, turn.begun, turn.ended.
@@ -173,7 +173,7 @@ def add_StepServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class StepService(object):
+class StepService:
     """A step records a side effect in an agent's log: its start before the effect runs, and its result afterwards. A turn
     is a range of the log; between turns the agent is idle. Both are mutations of reserved kinds, which appends may not
     use: step.begun, step.completed, step.failed, turn.begun, turn.ended.

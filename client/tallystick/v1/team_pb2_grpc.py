@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import team_pb2 as tallystick_dot_v1_dot_team__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class TeamServiceStub(object):
+class TeamServiceStub:
     """Transactions and checkpoints across several agents of a namespace.
     """
 
@@ -87,7 +87,7 @@ class TeamServiceStub(object):
                 _registered_method=True)
 
 
-class TeamServiceServicer(object):
+class TeamServiceServicer:
     """Transactions and checkpoints across several agents of a namespace.
     """
 
@@ -221,7 +221,7 @@ def add_TeamServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class TeamService(object):
+class TeamService:
     """Transactions and checkpoints across several agents of a namespace.
     """
 

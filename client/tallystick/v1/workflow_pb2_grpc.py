@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.v1 import workflow_pb2 as tallystick_dot_v1_dot_workflow__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class WorkflowServiceStub(object):
+class WorkflowServiceStub:
     """A workflow is a named function that workers execute. A run is one stored call of it for an agent. An agent executes
     one run at a time, under its lease. All times are cluster time, and all reads are linearizable.
     """
@@ -173,7 +173,7 @@ class WorkflowServiceStub(object):
                 _registered_method=True)
 
 
-class WorkflowServiceServicer(object):
+class WorkflowServiceServicer:
     """A workflow is a named function that workers execute. A run is one stored call of it for an agent. An agent executes
     one run at a time, under its lease. All times are cluster time, and all reads are linearizable.
     """
@@ -504,7 +504,7 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class WorkflowService(object):
+class WorkflowService:
     """A workflow is a named function that workers execute. A run is one stored call of it for an agent. An agent executes
     one run at a time, under its lease. All times are cluster time, and all reads are linearizable.
     """

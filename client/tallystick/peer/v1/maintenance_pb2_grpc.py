@@ -5,7 +5,7 @@ import warnings
 
 from tallystick.peer.v1 import maintenance_pb2 as tallystick_dot_peer_dot_v1_dot_maintenance__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ContextMaintenanceServiceStub(object):
+class ContextMaintenanceServiceStub:
     """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
     """
 
@@ -42,7 +42,7 @@ class ContextMaintenanceServiceStub(object):
                 _registered_method=True)
 
 
-class ContextMaintenanceServiceServicer(object):
+class ContextMaintenanceServiceServicer:
     """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
     """
 
@@ -69,7 +69,7 @@ def add_ContextMaintenanceServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ContextMaintenanceService(object):
+class ContextMaintenanceService:
     """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
     """
 

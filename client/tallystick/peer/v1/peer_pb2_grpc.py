@@ -6,7 +6,7 @@ import warnings
 from tallystick.peer.v1 import peer_pb2 as tallystick_dot_peer_dot_v1_dot_peer__pb2
 from tallystick.v1 import workflow_pb2 as tallystick_dot_v1_dot_workflow__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class PeerServiceStub(object):
+class PeerServiceStub:
     """The protocol between nodes. Each node dials every other node and sends on its own ordered stream, so a pair of nodes
     has one stream per direction. Messages use a separate TCP connection instead if the accepting node offers an address
     that the dialler can reach: see LinkStatus.
@@ -73,7 +73,7 @@ class PeerServiceStub(object):
                 _registered_method=True)
 
 
-class PeerServiceServicer(object):
+class PeerServiceServicer:
     """The protocol between nodes. Each node dials every other node and sends on its own ordered stream, so a pair of nodes
     has one stream per direction. Messages use a separate TCP connection instead if the accepting node offers an address
     that the dialler can reach: see LinkStatus.
@@ -165,7 +165,7 @@ def add_PeerServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PeerService(object):
+class PeerService:
     """The protocol between nodes. Each node dials every other node and sends on its own ordered stream, so a pair of nodes
     has one stream per direction. Messages use a separate TCP connection instead if the accepting node offers an address
     that the dialler can reach: see LinkStatus.

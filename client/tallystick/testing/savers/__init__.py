@@ -15,7 +15,7 @@ Example:
 
 from tallystick.integrations._versions import requires
 
-with requires("langgraph", {"langgraph": ("1.2.0", "1.3.6")}):
+with requires("langgraph", {"langgraph": ("1.2.0", "1.3.7")}):
     from tallystick.testing.savers.check import SCENARIOS, check_saver
     from tallystick.testing.savers.results import Outcome, Report, Result
     from tallystick.testing.savers.trial import Server
