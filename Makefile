@@ -88,7 +88,7 @@ test-langgraph-suite: setup   ## LangGraph's own tests, from its source package,
 test-deploy: setup   ## the files in deploy/; needs the programs that .ci/run installs
 	$(BIN)/python -m pytest -m '' tests/deploy
 
-test-image: setup   ## builds the container images and runs a node and a worker; needs root, buildah and debootstrap
+test-image: setup   ## builds the container images and runs a node and a worker; needs root, buildah, debootstrap and micromamba
 	tests/image/download-inputs $(BIN)/python
 	$(BIN)/python -m pytest -n0 tests/image
 

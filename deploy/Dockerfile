@@ -1,7 +1,7 @@
 # A node and the command line. From the top of the repository: docker build -f deploy/Dockerfile -t tallystick:local .
 
-# Any image with glibc, Python 3.11 or newer, and pip 22.3 or newer. The default is built with profile-guided and
-# link-time optimization, which makes a node faster.
+# Any image with glibc, Python 3.14 or newer, and pip. The default is built with profile-guided and link-time
+# optimization, which makes a node faster. It isn't 3.15, for which the extra `encryption` has no wheel.
 ARG BASE=python:3.14-slim
 
 FROM ${BASE} AS build
