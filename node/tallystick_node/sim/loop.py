@@ -17,14 +17,11 @@ import heapq
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from concurrent.futures import Executor
-from typing import Any, Final, Never, Protocol, TypeVar, TypeVarTuple, Unpack, cast
+from typing import Any, Final, Never, Protocol, cast
 
 from tallystick_node.sim.real_io import LoopWithoutIO, RealIOError
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 START_S: Final = 1000.0
 """Time of the clock at the start."""
@@ -147,7 +144,7 @@ def _nothing() -> None:
     """Replace the function of a cancelled callback."""
 
 
-class _Future(asyncio.Future[T]):
+class _Future[T](asyncio.Future[T]):
     __slots__ = ("number",)
     number: int
 
@@ -155,19 +152,20 @@ class _Future(asyncio.Future[T]):
         return self.number
 
 
-class _Task(asyncio.Task[T]):
+class _Task[T](asyncio.Task[T]):
     def __init__(
         self,
         number: int,
-        coroutine: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        coroutine: Coroutine[Any, Any, T],
         *,
         loop: asyncio.AbstractEventLoop,
         name: str | None,
         context: contextvars.Context | None,
+        eager_start: bool,
     ) -> None:
         self._number = number
         self.process = _PROCESS.get() if context is None else context.get(_PROCESS)
-        super().__init__(coroutine, loop=loop, name=name or f"task-{number}", context=context)
+        super().__init__(coroutine, loop=loop, name=name or f"task-{number}", context=context, eager_start=eager_start)
 
     def __hash__(self) -> int:
         return self._number
@@ -218,42 +216,43 @@ class SimLoop(LoopWithoutIO):
         future.number = next(self._numbers)
         return future
 
-    def create_task(
+    def create_task[T](
         self,
-        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        coro: Coroutine[Any, Any, T],
         *,
         name: object = None,
         context: contextvars.Context | None = None,
+        eager_start: bool | None = None,
     ) -> asyncio.Task[T]:
         named = None if name is None else str(name)
-        return _Task(next(self._numbers), coro, loop=self, name=named, context=context)
+        return _Task(next(self._numbers), coro, loop=self, name=named, context=context, eager_start=bool(eager_start))
 
-    def call_soon(
-        self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: contextvars.Context | None = None
+    def call_soon[*Ts](
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         due = ScheduledCall(self, callback, args, contextvars.copy_context() if context is None else context)
         self._due.append(due)
         return cast("asyncio.Handle", due)
 
-    def call_soon_threadsafe(
-        self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: contextvars.Context | None = None
+    def call_soon_threadsafe[*Ts](
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback; there are no other threads."""
         return self.call_soon(callback, *args, context=context)
 
-    def call_later(
+    def call_later[*Ts](
         self,
         delay: float,
-        callback: Callable[[Unpack[Ts]], object],
+        callback: Callable[[*Ts], object],
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
-    def call_at(
+    def call_at[*Ts](
         self,
         when: float,
-        callback: Callable[[Unpack[Ts]], object],
+        callback: Callable[[*Ts], object],
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
@@ -265,8 +264,8 @@ class SimLoop(LoopWithoutIO):
         """Count a cancelled timer."""
         self._cancelled_timers += 1
 
-    def run_in_executor(
-        self, _executor: Executor | None, job: Callable[[Unpack[Ts]], T], *args: *Ts
+    def run_in_executor[*Ts, T](
+        self, _executor: Executor | None, job: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
         """Run a job at once, and report its result after `thread_s`."""
         future: asyncio.Future[T] = self.create_future()
@@ -312,7 +311,7 @@ class SimLoop(LoopWithoutIO):
         self._timers[:] = [(due.when_s, number, due) for _, number, due in self._timers]
         heapq.heapify(self._timers)
 
-    def look(self, question: Callable[[], T]) -> T:
+    def look[T](self, question: Callable[[], T]) -> T:
         """Call a function that may read clocks, without the time that each reading takes."""
         now_s = self._now_s
         try:
@@ -368,7 +367,7 @@ class SimLoop(LoopWithoutIO):
                 continue
             try:
                 due.context.run(due.callback, *due.args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:  # noqa: BLE001 - what an event loop does
                 self.call_exception_handler({"message": f"Exception in {due.callback!r}", "exception": error})
@@ -406,12 +405,12 @@ class SimLoop(LoopWithoutIO):
         """Do nothing: the loop never sleeps."""
 
 
-def _succeed(future: asyncio.Future[T], result: T) -> None:
+def _succeed[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():
         future.set_result(result)
 
 
-def _fail(future: asyncio.Future[T], error: Exception) -> None:
+def _fail[T](future: asyncio.Future[T], error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
 

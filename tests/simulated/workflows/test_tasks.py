@@ -9,7 +9,7 @@ import pytest
 import tallystick
 from tallystick import Invalid, ops
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, note, simulated
+from tests.simulated.workflows.harness import happened, has_status, note, simulated
 
 
 @tallystick.workflow
@@ -304,3 +304,31 @@ async def test_calls_in_the_effect_of_a_named_step_do_not_count_as_the_workflows
         await run.result()
     assert await client.agent("a").get_state() == {"n": 2}
     assert [(event.value, event.step) async for event in run.output()] == [("inside", "count"), ("done", "")]
+
+
+@tallystick.step
+async def fetch_page(number):
+    happened.append(number)
+    await asyncio.sleep(3 - number)
+    return number
+
+
+@tallystick.workflow(strict=True)
+async def with_eager_tasks(agent):
+    async def fetch_later(number):
+        page = await fetch_page(number)
+        await agent.sleep(60)
+        return page
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(fetch_later(number), eager_start=True) for number in range(3)]
+    return [each.result() for each in tasks]
+
+
+@simulated()
+async def test_tasks_that_start_eagerly_are_suspended_and_replayed(cluster, client):
+    async with client.worker(with_eager_tasks):
+        run = await client.agent("a").start(with_eager_tasks)
+        await has_status(run, "waiting")
+        assert await run.result() == [0, 1, 2]
+    assert (sorted(happened), (await run.info()).warnings) == ([0, 1, 2], ())
