@@ -79,7 +79,7 @@ def _texts(path: Path) -> Iterator[tuple[int, str]]:
         return
     for node in ast.walk(ast.parse(source)):
         for field in ("id", "attr", "arg", "name"):
-            if match := _IN_NAMES.search(getattr(node, field, None) or ""):
+            if isinstance(name := getattr(node, field, None), str) and (match := _IN_NAMES.search(name)):
                 yield node.lineno, match[1].replace("_", " ")
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and " " in node.value.strip():
             yield node.lineno, node.value

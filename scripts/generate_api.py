@@ -433,12 +433,12 @@ def _parameters(node: Function, module: str) -> list[str]:
     args = node.args
     positional = [*args.posonlyargs, *args.args]
     defaults = [*[None] * (len(positional) - len(args.defaults)), *args.defaults]
-    shown = list(map(show, positional, defaults))
+    shown = list(map(show, positional, defaults, strict=False))
     if args.posonlyargs:
         shown.insert(len(args.posonlyargs), "/")
     if args.vararg or args.kwonlyargs:
         shown.append(show(args.vararg, stars="*") if args.vararg else "*")
-    shown += map(show, args.kwonlyargs, args.kw_defaults)
+    shown += map(show, args.kwonlyargs, args.kw_defaults, strict=False)
     shown += [show(args.kwarg, stars="**")] if args.kwarg else []
     return [each for each in shown if each not in ("self", "cls")]
 

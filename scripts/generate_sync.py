@@ -5,7 +5,7 @@ other two when they are needed. Each public class of `CLASSES` gets a twin there
 parameters and docstrings:
 
     async def f(...) -> T               def f(...) -> T                waits on the client's own thread
-    def f(...) -> AsyncGenerator[T, ..] def f(...) -> SyncIterator[T]  closing it cancels the call
+    def f(...) -> AsyncGenerator[T]     def f(...) -> SyncIterator[T]  closing it cancels the call
     def f(...) -> Agent                 def f(...) -> SyncAgent        and so for every class that has a twin
     def f(...) of a class of `ON_LOOP`  def f(...)                     called on the client's own thread; so is d[key]
     async with, __aenter__, __aexit__   with, __enter__, __exit__
@@ -78,7 +78,7 @@ OVERLOADED: Final = frozenset(("Agent", name) for name in ("ask", "run", "schedu
 """Methods whose overloads take arguments that mypy can't match with their own signature."""
 BASES: Final = (("tallystick.contexts.views.root", "View"),)
 """Base classes, whose public methods the twins of their subclasses have too."""
-COLLECTIONS: Final = frozenset({"Generic", "Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
+COLLECTIONS: Final = frozenset({"Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
 """Bases that twins have too."""
 SKIPPED: Final = frozenset(
     {("Client", "outside"), ("Client", "runtime"), ("Context", "doc"), ("Pause", "renewed_while_blocked")}
@@ -253,8 +253,8 @@ def _class(node: ast.ClassDef, used: set[str]) -> str:
     bases = [base for base in node.bases if _base_name(base) in COLLECTIONS]
     used.update(name for base in bases for name in _names(base))
     head = f"({', '.join(map(ast.unparse, bases))})" if bases else ""
-    parameters = head.strip("()").removeprefix("Generic") if head.startswith("(Generic") else ""
-    text = f"class {twin}{head}:\n{_docstring(node, 4)}\n"
+    parameters = f"[{', '.join(_parameter_names(node))}]" if node.type_params else ""
+    text = f"class {twin}{_type_parameters(node, used)}{head}:\n{_docstring(node, 4)}\n"
     text += f"    def __init__(self, portal: Portal, inner: {node.name}{parameters}) -> None:\n"
     text += "        self._portal = portal\n        self._inner = inner\n"
     functions = [item for item in node.body if isinstance(item, Function)]
@@ -285,10 +285,11 @@ def _method(node: Function, owner: str, used: set[str]) -> str:
     if node.returns is None:
         raise SystemExit(f"{owner}.{node.name} has no return type")
     decorators = {item.id for item in node.decorator_list if isinstance(item, ast.Name)}
+    name = node.name + _type_parameters(node, used)
     if "overload" in decorators:
         used.add("overload")
         signature, returns = _signature(_with_plain_functions(node, owner), used), _returned(node.returns, "", used)[0]
-        return f"    @overload\n    def {node.name}({signature}) -> {returns}: ...\n"
+        return f"    @overload\n    def {name}({signature}) -> {returns}: ...\n"
     is_property = "property" in decorators
     called = CALLED_HERE.get((owner, node.name), ())
     inner = f"self._inner.{node.name}" + ("" if is_property else f"({_arguments(node, called)})")
@@ -309,18 +310,28 @@ def _method(node: Function, owner: str, used: set[str]) -> str:
     if owner == OWNER and node.name == "close":
         inner = "self._portal.close(self._inner.close)"
     returns, body = _returned(node.returns, inner, used)
-    if (name := _base_name(node.returns)) in _TWINS and _FILE_OF[name] != _FILE_OF[owner]:
-        used.add(_TWINS[name])
-        body = f"{_twin_import(name)}\n\n        {body}"
+    if (result := _base_name(node.returns)) in _TWINS and _FILE_OF[result] != _FILE_OF[owner]:
+        used.add(_TWINS[result])
+        body = f"{_twin_import(result)}\n\n        {body}"
     head = "    @property\n" if is_property else ""
     ignored = "  # type: ignore[override]" if (owner, node.name) in NARROWED else ""
     signature = _signature(_with_plain_functions(node, owner), used)
     if (owner, node.name) in OVERLOADED:
         signature = f"  # type: ignore[misc]\n{signature}"
-    head += f"    def {node.name}({signature}) -> {returns}:{ignored}\n"
+    head += f"    def {name}({signature}) -> {returns}:{ignored}\n"
     body += f"  # type: ignore[{LOOSE[owner, node.name]}]" if (owner, node.name) in LOOSE else ""
     docstring = "" if node.name.startswith("__") else _docstring(node, 8)
     return f"{head}{docstring}        {body}\n"
+
+
+def _type_parameters(node: Function | ast.ClassDef, used: set[str]) -> str:
+    used.update(name for each in node.type_params for name in _names(each))
+    return f"[{', '.join(map(ast.unparse, node.type_params))}]" if node.type_params else ""
+
+
+def _parameter_names(node: ast.AST) -> list[str]:
+    kinds = ast.TypeVar | ast.ParamSpec | ast.TypeVarTuple
+    return [each.name for each in getattr(node, "type_params", ()) if isinstance(each, kinds)]
 
 
 def _is_generator(node: Function) -> bool:
@@ -331,10 +342,8 @@ def _returned(annotation: ast.expr, inner: str, used: set[str]) -> tuple[str, st
     """The twin's return type, and the statement that gives the value."""
     if isinstance(annotation, ast.Subscript) and ast.unparse(annotation.value) == "AsyncGenerator":
         item = annotation.slice
-        if not isinstance(item, ast.Tuple):
-            raise SystemExit("AsyncGenerator has two parameters")
-        used.update(_names(item.elts[0]))
-        return f"SyncIterator[{ast.unparse(item.elts[0])}]", f"return SyncIterator(self._portal, {inner})"
+        used.update(_names(item))
+        return f"SyncIterator[{ast.unparse(item)}]", f"return SyncIterator(self._portal, {inner})"
     text = ast.unparse(annotation)
     if (name := _base_name(annotation)) in _TWINS:
         used.update(_names(annotation.slice) if isinstance(annotation, ast.Subscript) else ())
@@ -410,8 +419,9 @@ def _imports(modules: dict[str, ast.Module], used: set[str]) -> list[str]:
             if defined:
                 sources[defined] = name
     sources["Consistency"] = "tallystick._model.consistency"  # Most modules have it from one that loads much more.
+    parameters = {name for module in modules.values() for node in ast.walk(module) for name in _parameter_names(node)}
     lines = []
-    for name in sorted(used - set(_TWINS.values()) - set(dir(builtins))):
+    for name in sorted(used - parameters - set(_TWINS.values()) - set(dir(builtins))):
         if name not in sources:
             raise SystemExit(f"no import gives {name}")
         if name.isupper() and len(_constants_named(name, modules)) > 1:
@@ -430,6 +440,8 @@ def _constants_named(name: str, modules: dict[str, ast.Module]) -> set[str]:
 def _defined(node: ast.stmt) -> str:
     if isinstance(node, ast.ClassDef | ast.FunctionDef):
         return node.name
+    if isinstance(node, ast.TypeAlias):
+        return node.name.id
     if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
         return node.target.id
     if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):

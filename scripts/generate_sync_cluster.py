@@ -32,14 +32,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Coroutine
-from typing import TypeVar
 
 import tallystick
 from tallystick._blocking.portal import Portal
 from tallystick.testing.local_cluster import LocalCluster
 {imports}
-
-T = TypeVar("T")
 
 
 class SyncLocalCluster:
@@ -70,7 +67,7 @@ class SyncLocalCluster:
         finally:
             self._portal.close(lambda: asyncio.sleep(0))
 
-    def _run(self, coroutine: Coroutine[object, None, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[object, None, T]) -> T:
         if self._portal is None:
             coroutine.close()
             raise LocalClusterError("the cluster is not running: use it in `with`")

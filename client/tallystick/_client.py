@@ -332,7 +332,7 @@ class Client:
         before: Revision | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[AgentInfo, None]:
+    ) -> AsyncGenerator[AgentInfo]:
         """Yield the agents with this name prefix that sort after `after`, by name. `timeout_s` limits each page.
 
         Example:
@@ -363,7 +363,7 @@ class Client:
         last: int | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[NamedState, None]:
+    ) -> AsyncGenerator[NamedState]:
         """Yield the same agents as `agents`, at most `limit`, with their newest states. Each is read at its own time.
 
         Example:
@@ -377,13 +377,13 @@ class Client:
 
     def namespaces(
         self, *, consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> AsyncGenerator[str, None]:
+    ) -> AsyncGenerator[str]:
         """Yield the namespaces of the cluster that have agents or contexts, ordered by name."""
         return list_namespaces(self._calls, consistency or self._consistency, timeout_s)
 
     def leases(
         self, *, prefix: str = "", consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> AsyncGenerator[LeaseInfo, None]:
+    ) -> AsyncGenerator[LeaseInfo]:
         """Yield the leases of agents with this name prefix, ended ones included. `timeout_s` limits each page."""
         return list_leases(self._paged(consistency, timeout_s), self._namespace, prefix)
 
@@ -427,7 +427,7 @@ class Client:
         prefix: str | None = None,
         after: Revision | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """Follow the changes of agents as they happen, and yield each committed event once and in order.
 
         If a node fails, the watch continues at another node without losing an event. It also leaves a node that is cut
@@ -527,7 +527,7 @@ class Client:
 
     def watch_changed(
         self, observed: Observed | None = None, *, timeout_s: float | None = None
-    ) -> AsyncGenerator[Changes, None]:
+    ) -> AsyncGenerator[Changes]:
         """Yield the result of `changed` at once, and again after each further change of the observed logs and contexts.
 
         Args:
@@ -548,7 +548,7 @@ class Client:
         limit: int | None = None,
         holds: bool = False,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Question, None]:
+    ) -> AsyncGenerator[Question]:
         """Yield the open questions of agents to people (`Agent.ask`), oldest first.
 
         Args:
@@ -679,7 +679,7 @@ class Client:
         since: datetime | timedelta | None = None,
         until: datetime | timedelta | None = None,
         errors: bool = False,
-    ) -> AsyncGenerator[RunInfo, None]:
+    ) -> AsyncGenerator[RunInfo]:
         """Yield the runs of workflows, the newest first, without their arguments and results.
 
         Example:
@@ -755,11 +755,11 @@ class Client:
         """
         return await self._workflows.workers()
 
-    def schedules(self, *, prefix: str = "") -> AsyncGenerator[ScheduleInfo, None]:
+    def schedules(self, *, prefix: str = "") -> AsyncGenerator[ScheduleInfo]:
         """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""
         return self._workflows.schedules(prefix)
 
-    def permits(self, limit: Limit | str = "", *, prefix: str = "") -> AsyncGenerator[PermitInfo, None]:
+    def permits(self, limit: Limit | str = "", *, prefix: str = "") -> AsyncGenerator[PermitInfo]:
         """Yield the holders and waiters of one limit or of all, in the order of their requests.
 
         A run waits only once for each limit and key, however many of its calls need a permit.
@@ -833,7 +833,7 @@ class Client:
 
     def contexts(
         self, *, prefix: str = "", consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> AsyncGenerator[ContextInfo, None]:
+    ) -> AsyncGenerator[ContextInfo]:
         """Yield the contexts with this name prefix, ordered by name. `timeout_s` limits the fetch of each page."""
         return self._contexts.list(prefix, consistency, timeout_s)
 

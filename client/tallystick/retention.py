@@ -218,7 +218,7 @@ class Retention:
         prefix: str = "",
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[RetentionPlan, None]:
+    ) -> AsyncGenerator[RetentionPlan]:
         """Yield what retention would remove of each log now, and what blocks more. Changes nothing.
 
         Logs from which the policy removes nothing are left out.
@@ -230,7 +230,7 @@ class Retention:
         """
         return self._plan(policy, prefix, consistency or self._consistency, timeout_s)
 
-    def run(self, *, prefix: str = "", timeout_s: float | None = None) -> AsyncGenerator[RetainedLog, None]:
+    def run(self, *, prefix: str = "", timeout_s: float | None = None) -> AsyncGenerator[RetainedLog]:
         """Apply the policy now, and yield what was removed of each log, until nothing is left to remove.
 
         If the iteration is stopped early, the leader continues.
@@ -246,7 +246,7 @@ class Retention:
 
     async def _plan(
         self, policy: RetentionPolicy | None, prefix: str, consistency: Consistency, timeout_s: float | None
-    ) -> AsyncGenerator[RetentionPlan, None]:
+    ) -> AsyncGenerator[RetentionPlan]:
         check_text(prefix=prefix)
         request = retention_pb2.PlanRetentionRequest(namespace=self._namespace, prefix=prefix, limit=PAGE)
         if policy is not None:
@@ -262,7 +262,7 @@ class Retention:
                 return
             request.after.CopyFrom(page.last)
 
-    async def _run(self, prefix: str, timeout_s: float | None) -> AsyncGenerator[RetainedLog, None]:
+    async def _run(self, prefix: str, timeout_s: float | None) -> AsyncGenerator[RetainedLog]:
         check_text(prefix=prefix)
         request = retention_pb2.RunRetentionRequest(namespace=self._namespace, prefix=prefix)
         while True:

@@ -31,7 +31,7 @@ class ScriptedModel(BaseLlm):
         self,
         llm_request: LlmRequest,
         stream: bool = False,  # noqa: ARG002
-    ) -> AsyncGenerator[LlmResponse, None]:
+    ) -> AsyncGenerator[LlmResponse]:
         last = llm_request.contents[-1].parts[0]
         if last.function_response:
             part = types.Part(text=f"The cart has: {', '.join(last.function_response.response['cart'])}.")

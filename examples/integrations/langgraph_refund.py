@@ -7,8 +7,6 @@ The thread is in the folder `./refunds`; `tallystick questions -e ./refunds` lis
 scripted, so no key is needed.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -9,8 +9,6 @@
   agent's is refused as `Conflict`, and that agent stops.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

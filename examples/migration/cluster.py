@@ -1,7 +1,5 @@
 """Three local `tallystick serve` processes that can be killed and restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

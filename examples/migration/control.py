@@ -4,8 +4,6 @@ The supervisor holds the other end of the pipe, so no agent outlives it, even af
 stop an agent in the middle of a batch without a race: the agent prints where it has paused, and waits for a line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

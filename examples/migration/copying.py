@@ -5,8 +5,6 @@
 - When `copy_files` returns, the files and their directory entries are on disk. Only then may the result be logged.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -10,8 +10,6 @@ batch, and the agent during another. The result is then verified; exit code 0 me
   write. With a lease, a standby takes over without a supervisor: see `examples/owners`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil
@@ -231,7 +229,7 @@ def main(options: argparse.Namespace) -> int:
         asyncio.run(run_demo(Setting(source, pattern, folder, plan), timeline, report, damage=options.damage))
     except (ChildFailed, WrongNode, TimeoutError, grpc.RpcError, tallystick.TallystickError) as error:
         print(f"the demo failed: {str(error) or f'timed out after {DEADLINE_S:.0f} s'}", file=sys.stderr)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print("interrupted", file=sys.stderr)
         return INTERRUPTED
     finally:

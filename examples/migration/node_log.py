@@ -4,8 +4,6 @@ The client library fails over to other nodes, which would hide a node with missi
 directly, with one channel and session or local reads, and checks the node id of every response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

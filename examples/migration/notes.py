@@ -8,8 +8,6 @@ Each agent process writes two JSON Lines files, and syncs every line:
 `at_s` is the machine's monotonic clock, which all its processes share.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -5,8 +5,6 @@
 - A batch has at most `BATCH_FILES_MAX` files, so that its checksums fit into one mutation.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sysconfig
 from collections.abc import Iterator

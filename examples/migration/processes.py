@@ -6,8 +6,6 @@
 - If a child exits with an error without having been signalled, the demo fails immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Output of the demo: a progress bar and colours on a terminal, plain lines elsewhere, or one JSON object."""
 
-from __future__ import annotations
-
 import json
 from types import TracebackType
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """The events and results of a demo run, for display (`report.py`) and as JSON."""
 
-from __future__ import annotations
-
 import enum
 import time
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ The checks compare:
 - the agents' own records of acknowledged writes and copied batches.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

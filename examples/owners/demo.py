@@ -7,8 +7,6 @@ client writes to its log, and reconciles afterwards. Exit code 0 means that all 
 The agents' output drives the demo, not timers.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ Prints its progress, one line each: `owner EPOCH`, `paying N`, `paid N`, `stale`
 file that simulates a bank, which accepts one payment per idempotency key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Verifies the demo. Each check is a function of `Evidence`, so that tests can pass in faulty data."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ All three share one context, the plan:
 - Each action is also recorded outside the plan, to verify the plan against.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -86,7 +84,7 @@ class Agent:
                     claim = await board.claim(task, ttl_s=CLAIM_S, timeout_s=TRY_S)
                 except tallystick.Conflict:
                     continue  # another agent holds the task, or finished it and its edit has not arrived yet
-                except (tallystick.Unavailable, tallystick.Undecided):
+                except tallystick.Unavailable, tallystick.Undecided:
                     break  # no majority just now
                 await self._do(claim, root / str(fields["file"]))
             await asyncio.sleep(PAUSE_S)
@@ -102,5 +100,5 @@ class Agent:
         while claim.is_held:
             try:
                 await claim.finish(timeout_s=TRY_S)
-            except (tallystick.Unavailable, tallystick.Undecided):
+            except tallystick.Unavailable, tallystick.Undecided:
                 await asyncio.sleep(PAUSE_S)

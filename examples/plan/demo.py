@@ -7,8 +7,6 @@ the remaining tasks are done and the result is verified. Exit code 0 means that 
 The content of the replicas drives the demo, not timers.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -106,7 +104,7 @@ class Scenario:
         task = self._notebook.planned[-1]
         try:
             await ann.plan.board("tasks").claim(task, timeout_s=REFUSAL_S)
-        except (tallystick.Unavailable, tallystick.Undecided):
+        except tallystick.Unavailable, tallystick.Undecided:
             refused.append("a claim")
         self._progress.log(f"on the minority side she cannot get {' or '.join(refused)}")
         bob.add_tasks(list(self._bobs))

@@ -1,7 +1,5 @@
 """Verifies the plan. Each check is a function of `Evidence`, so that tests can pass in faulty data."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -37,7 +37,7 @@ async def researcher(agent, team, tasks):
     for task in tasks:
         try:
             claim = await agent.claim(team, "tasks", task)
-        except (tallystick.Conflict, tallystick.StaleOwner):
+        except tallystick.Conflict, tallystick.StaleOwner:
             continue  # Another researcher has this task.
         await investigate(agent, team, task)
         await claim.finish()

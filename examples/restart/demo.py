@@ -7,8 +7,6 @@ killed process except the last one belongs to a finished step, and the second pr
 The exit code is 0 if all checks pass, 1 if a check or the agent fails, and 130 after Ctrl-C.
 """
 
-from __future__ import annotations
-
 import fcntl
 import signal
 import subprocess

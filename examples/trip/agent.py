@@ -27,6 +27,6 @@ async def book_trip(client: tallystick.Client, trip: str, *, pause_s: float = 0.
     for _ in range(ATTEMPTS):
         try:
             return await client.agent(trip).run(book_all, ttl_s=ttl_s)
-        except (tallystick.Unavailable, tallystick.Undecided):
+        except tallystick.Unavailable, tallystick.Undecided:
             await asyncio.sleep(pause_s)  # The next call continues the run if it is still open.
     raise TimeoutError(f"{trip} is not booked after {ATTEMPTS} attempts")

@@ -9,12 +9,12 @@ whether it succeeded) and `read` (result: the state as a list).
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.testing import Model, Operation
 from tallystick.testing.models import Effect
 
-Log: TypeAlias = tuple[int, int, int]
+type Log = tuple[int, int, int]
 
 EMPTY: Final[Log] = (0, -1, 0)
 _PRIME: Final = (1 << 61) - 1

@@ -7,7 +7,7 @@ import shlex
 import shutil
 import subprocess
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import yaml
 
@@ -15,8 +15,8 @@ from tests.deploy.containers import ROOT, WITHIN_S, Container, Network, connect,
 from tests.wait import until_sync
 
 MANIFESTS: Final = ROOT / "deploy" / "kubernetes"
-Manifest: TypeAlias = dict[str, Any]
-Manifests: TypeAlias = dict[tuple[str, str], Manifest]
+type Manifest = dict[str, Any]
+type Manifests = dict[tuple[str, str], Manifest]
 
 
 def render(folder: Path) -> Manifests:

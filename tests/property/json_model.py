@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-from typing import TypeAlias
 
-Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
+type Json = dict[str, Json] | list[Json] | str | int | float | bool | None
 
 _ABSENT: Json = "\x00absent"
 """Stands for no value; no test makes such a string."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -40,8 +40,8 @@ from tallystick_node.storage.state.verify import verify
 from tests.property.examples import share_of
 from tests.unit.storage.state.helpers import START_MS, append, delete_agent, rows_digest, set_op, target
 
-Key: TypeAlias = str
-AnyCommand: TypeAlias = AgentCommand | StepCommand
+type Key = str
+type AnyCommand = AgentCommand | StepCommand
 
 SETTINGS = settings(max_examples=share_of(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 

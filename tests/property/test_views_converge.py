@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -18,8 +17,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from tallystick.contexts.views import Views
 from tests.property.views_model import History
 from tests.unit.client.contexts.views.helpers import Peer
-
-T = TypeVar("T")
 
 PEERS = st.integers(0, 2)
 SHARES = st.floats(0, 1)
@@ -202,7 +199,7 @@ class ListsAndTexts(Replicas):
         self._check_order(self.known_of(peer, "list"), views.list("list").items(), self.list)
         self._check_order(self.known_of(peer, "text"), str(views.text("text")), self.text)
 
-    def _check_order(self, known: set[int], found: Sequence[object], history: History[T]) -> None:
+    def _check_order[T](self, known: set[int], found: Sequence[object], history: History[T]) -> None:
         """All that is there, once; and what was inserted together, in its order."""
         assert Counter(found) == Counter(history.shown(known).values())
         places = {item: place for place, item in enumerate(found)}

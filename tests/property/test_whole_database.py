@@ -13,7 +13,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeAlias
 
 import pytest
 from hypothesis import given, settings
@@ -46,7 +45,7 @@ from tests.property.test_team_database import cut, moved, mutations_of
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import START_MS, append, rows_digest, set_op, target
 
-Results: TypeAlias = list[Applied]
+type Results = list[Applied]
 
 SETTINGS = settings(max_examples=share_of(12), deadline=None)
 COMMANDS = 80

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Operation(Generic[T]):
+class Operation[T]:
     """An item put in (`added`), or items taken out, or both at once."""
 
     added: tuple[T, ...] = ()
@@ -22,7 +19,7 @@ class Operation(Generic[T]):
 
 
 @dataclass
-class History(Generic[T]):
+class History[T]:
     """The operations of all replicas on one root; an item is named by its number."""
 
     operations: list[Operation[T]] = field(default_factory=list)

@@ -11,7 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple, NoReturn, TypeVar
+from typing import Final, NamedTuple, NoReturn
 
 from tallystick import Client, Consistency, ContextInfo, MemberInfo, TallystickError, ops
 from tallystick.testing import report as verdict
@@ -55,8 +55,6 @@ from tests.seeds.workload import (
     watched_checkpoint,
     watched_mutation,
 )
-
-S = TypeVar("S", bound=Hashable)
 
 SEARCH_STEPS: Final = 20_000
 """Budget of the search for a linear order, for each kind of agent; takes some tenths of a second."""
@@ -241,7 +239,7 @@ def check_promises(records: Records, log: list[Event], history: History) -> None
     _nothing_lost(records)
 
 
-def _reports(history: History, model: Model[S]) -> Iterator[Report]:
+def _reports[S: Hashable](history: History, model: Model[S]) -> Iterator[Report]:
     yield check_witness(history, model)
     yield check_linearizability(history, model, budget=verdict.steps(SEARCH_STEPS))
 

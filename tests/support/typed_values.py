@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -15,7 +15,6 @@ from pydantic import BaseModel, ConfigDict, Field, RootModel, field_validator
 
 from tallystick.runs.json_conversion import Types
 
-T = TypeVar("T")
 BERLIN = ZoneInfo("Europe/Berlin")
 
 
@@ -62,7 +61,7 @@ class Prices(RootModel[list[Price]]):
     pass
 
 
-class Box(BaseModel, Generic[T]):
+class Box[T](BaseModel):
     content: T
     label: str = ""
 

@@ -16,14 +16,12 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextvars import copy_context
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from tallystick._rpc.forks import check_real_threads, forked_error
 from tallystick._util.caller_thread import CALLER_ERROR, CallerThread, result_of, run_with_callbacks, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided
-
-T = TypeVar("T")
 
 _GRACE_S: Final = 2.0
 """How long calls may take to fail after the client is closed, before they are cancelled."""
@@ -44,7 +42,7 @@ class Portal:
         # for clients that are never closed: runs when the client is garbage collected, or when the program ends
         self._stop = weakref.finalize(self, _stop, self.loop, self._thread)
 
-    def run(self, coroutine: Coroutine[object, None, T]) -> T:
+    def run[T](self, coroutine: Coroutine[object, None, T]) -> T:
         """Run a coroutine and return its result.
 
         Raises:
@@ -61,7 +59,7 @@ class Portal:
             future.cancel()  # interrupted; no effect on a finished future
             raise
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call a function on the thread of the loop and return its result.
 
         Raises: as `run`.
@@ -70,7 +68,7 @@ class Portal:
             return function()
         return self.run(_called(function))
 
-    def run_with_callbacks(self, make: Callable[[CallerThread], Coroutine[object, None, T]]) -> T:
+    def run_with_callbacks[T](self, make: Callable[[CallerThread], Coroutine[object, None, T]]) -> T:
         """Run a coroutine whose callbacks are called on the waiting thread, and return its result.
 
         `make` gets a `CallerThread`, which wraps the callbacks. A signal that interrupts a callback or the waiting
@@ -94,7 +92,7 @@ class Portal:
         finally:
             self._stop()
 
-    def submit(self, coroutine: Coroutine[object, None, T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, coroutine: Coroutine[object, None, T]) -> concurrent.futures.Future[T]:
         """Start a coroutine, and return its future. Raises as `run`, if it does not start."""
         if running_loop() is self.loop:
             coroutine.close()
@@ -124,13 +122,13 @@ class BorrowedPortal(Portal):
         """Do nothing, since the loop and the client belong to the program."""
 
 
-class SyncIterator(Generic[T]):
+class SyncIterator[T]:
     """A blocking iterator over an asynchronous generator. Nothing is fetched ahead.
 
     Closing it cancels the running call. The end of a `with` block closes it, as does garbage collection.
     """
 
-    def __init__(self, portal: Portal, inner: AsyncGenerator[T, None]) -> None:
+    def __init__(self, portal: Portal, inner: AsyncGenerator[T]) -> None:
         self._portal = portal
         self._inner = inner
         self._step: asyncio.Task[T] | None = None
@@ -183,11 +181,11 @@ class SyncIterator(Generic[T]):
         await self._inner.aclose()
 
 
-async def _called(function: Callable[[], T]) -> T:
+async def _called[T](function: Callable[[], T]) -> T:
     return function()
 
 
-async def _step(inner: AsyncGenerator[T, None]) -> T:
+async def _step[T](inner: AsyncGenerator[T]) -> T:
     return await anext(inner)
 
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from tallystick._blocking.portal import unwrapped
 from tallystick._shared.calls import calls_of
@@ -27,10 +27,8 @@ if TYPE_CHECKING:
     from tallystick.workflows.run_claims import RunClaim
     from tallystick.workflows.values import RunCheck
 
-ResultT = TypeVar("ResultT")
 
-
-def run_sync(
+def run_sync[ResultT](
     agent: Any,
     portal: Portal,
     inner: Agent,

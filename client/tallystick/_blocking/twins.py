@@ -13,7 +13,7 @@ from datetime import datetime, timedelta, tzinfo
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, overload
 
 from tallystick._blocking.portal import Portal, SyncIterator
 from tallystick._blocking.run import (
@@ -50,7 +50,7 @@ from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subjec
 from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
 from tallystick.access import Access, AccessRules, Caller
-from tallystick.agents.agent import DEFAULT_TAIL, Agent, ScalarT
+from tallystick.agents.agent import DEFAULT_TAIL, Agent
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.timeline import Timeline
 from tallystick.contexts.node_records import Verified
@@ -77,15 +77,15 @@ from tallystick.runs.steps import BegunStep, StepOperations, Steps
 from tallystick.runs.turn import OnOpen, Turn
 from tallystick.schemas.bulk_migration import MIGRATED_AT_ONCE
 from tallystick.schemas.migration_results import Brought, MigrationReport, OnProgress
-from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot
+from tallystick.schemas.pydantic_models import Model, ModelInstance, TypedSnapshot
 from tallystick.schemas.registry import AnyCompatibility, AnySchema, Schemas
 from tallystick.secrets.client_secrets import Secrets
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import AgentLike, TeamTransaction, TransactionPart
 from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
 from tallystick.workflows.check import CHECK_LIMIT_S
-from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow
-from tallystick.workflows.handle import ResultT, RunHandle
+from tallystick.workflows.decorator import Startable, Workflow
+from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.run_claims import RunClaim
 from tallystick.workflows.store import Duration, IfBusy
 from tallystick.workflows.value_waits import WaitTarget
@@ -1090,7 +1090,7 @@ class SyncAgent:
             )
         )
 
-    def rehydrate_as(
+    def rehydrate_as[ModelT: Model](
         self,
         model: type[ModelT],
         *,
@@ -1699,19 +1699,21 @@ class SyncAgent:
         )
 
     @overload
-    def run(
+    def run[ResultT](
         self, function: Callable[..., ResultT], *args: object, resume: bool, ttl_s: float = ..., **kwargs: object
     ) -> ResultT: ...
 
     @overload
-    def run(
+    def run[ResultT](
         self, function: Callable[..., ResultT], *args: object, resume: bool = ..., ttl_s: float, **kwargs: object
     ) -> ResultT: ...
 
     @overload
-    def run(self, function: Callable[Concatenate[Any, P], ResultT], *args: P.args, **kwargs: P.kwargs) -> ResultT: ...
+    def run[**P, ResultT](
+        self, function: Callable[Concatenate[Any, P], ResultT], *args: P.args, **kwargs: P.kwargs
+    ) -> ResultT: ...
 
-    def run(  # type: ignore[misc]
+    def run[ResultT](  # type: ignore[misc]
         self,
         function: Callable[..., ResultT],
         *args: object,
@@ -1829,12 +1831,12 @@ class SyncAgent:
     ) -> bool: ...
 
     @overload
-    def ask(
+    def ask[ScalarT: (bool, int, float, str)](
         self, question: JSONLike, *, response_schema: type[ScalarT], id: Key | None = ..., timeout_s: float | None = ...
     ) -> ScalarT: ...
 
     @overload
-    def ask(
+    def ask[ResultT](
         self,
         question: JSONLike,
         *,
@@ -1970,7 +1972,7 @@ class SyncAgent:
         self._inner.use_run()
 
     @overload
-    def start(
+    def start[ResultT](
         self,
         workflow: Workflow[ResultT],
         /,
@@ -1983,7 +1985,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, ...], ResultT],
         first: FirstT,
@@ -1997,7 +1999,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, SecondT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
         first: FirstT,
@@ -2012,7 +2014,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[ResultT](
         self,
         workflow: Workflow[ResultT],
         /,
@@ -2025,7 +2027,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, ...], ResultT],
         first: FirstT,
@@ -2039,7 +2041,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, SecondT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
         first: FirstT,
@@ -2054,7 +2056,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[ResultT](
         self,
         workflow: Workflow[ResultT],
         /,
@@ -2067,7 +2069,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, ...], ResultT],
         first: FirstT,
@@ -2081,7 +2083,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, SecondT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
         first: FirstT,
@@ -2096,7 +2098,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[ResultT](
         self,
         workflow: Workflow[ResultT],
         /,
@@ -2109,7 +2111,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, ...], ResultT],
         first: FirstT,
@@ -2123,7 +2125,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[FirstT, SecondT, ResultT](
         self,
         workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
         first: FirstT,
@@ -2138,7 +2140,7 @@ class SyncAgent:
     ) -> SyncRunHandle[ResultT]: ...
 
     @overload
-    def start(
+    def start[**P, ResultT](
         self, workflow: Startable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs
     ) -> SyncRunHandle[ResultT]: ...
 
@@ -2155,7 +2157,7 @@ class SyncAgent:
         **kwargs: object,
     ) -> SyncRunHandle[Any]: ...
 
-    def start(  # type: ignore[misc]
+    def start[ResultT](  # type: ignore[misc]
         self,
         workflow: Workflow[ResultT] | str,
         /,
@@ -2231,10 +2233,10 @@ class SyncAgent:
     def receive(self, *, timeout_s: float | None = ...) -> JSON: ...
 
     @overload
-    def receive(self, *, as_type: type[ResultT], timeout_s: None = ...) -> ResultT: ...
+    def receive[ResultT](self, *, as_type: type[ResultT], timeout_s: None = ...) -> ResultT: ...
 
     @overload
-    def receive(self, *, as_type: type[ResultT], timeout_s: float | None) -> ResultT | None: ...
+    def receive[ResultT](self, *, as_type: type[ResultT], timeout_s: float | None) -> ResultT | None: ...
 
     @overload
     def receive(self, *, as_type: object, timeout_s: float | None = ...) -> Any: ...
@@ -2482,7 +2484,7 @@ class SyncAgent:
     ) -> ScheduleInfo: ...
 
     @overload
-    def schedule(
+    def schedule[FirstT](
         self,
         name: str,
         workflow: Startable[Concatenate[FirstT, ...], Any],
@@ -2495,7 +2497,7 @@ class SyncAgent:
     ) -> ScheduleInfo: ...
 
     @overload
-    def schedule(
+    def schedule[FirstT, SecondT](
         self,
         name: str,
         workflow: Startable[Concatenate[FirstT, SecondT, ...], Any],
@@ -3886,7 +3888,7 @@ class SyncPause:
         self._portal.run(self._inner.__aexit__(kind, error, trace))
 
 
-class SyncRunHandle(Generic[ResultT]):
+class SyncRunHandle[ResultT]:
     """One stored run. `Agent.start` and `Agent.get_run` return it, and any client can have one for the same run.
 
     Every method raises `NotFound` (`RUN_NOT_FOUND`) if the run doesn't exist, or has been removed.

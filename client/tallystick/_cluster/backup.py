@@ -30,7 +30,7 @@ async def stream_backup(
     encrypted_only: bool = False,
     check: bool = True,
     timeout_s: float | None = None,
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the bytes of a backup file in order. The backup is complete only if this ends without an error.
 
     Nodes are tried in turn until one sends data. A later failure is raised: start again.

@@ -22,7 +22,7 @@ _FIRST_PAGE: Final = 128  # Most readers of the newest agents stop early.
 
 async def list_agents(
     calls: Calls, namespace: str, prefix: str, consistency: Consistency, timeout_s: float | None, after: str = ""
-) -> AsyncGenerator[AgentInfo, None]:
+) -> AsyncGenerator[AgentInfo]:
     """Yield the agents with this name prefix, ordered by name. `timeout_s` limits the fetch of each page.
 
     Those that hold questions are left out, unless the prefix is theirs.
@@ -36,7 +36,7 @@ async def list_agents(
 
 async def list_newest_agents(
     read: PagedRead, namespace: str, prefix: str, before: Revision | None
-) -> AsyncGenerator[AgentInfo, None]:
+) -> AsyncGenerator[AgentInfo]:
     """Yield the same agents as `list_agents`, those that were written last first."""
     check_text(prefix=prefix)
     request = state_pb2.ListAgentsRequest(namespace=namespace, prefix=prefix, newest_first=True, limit=_FIRST_PAGE)
@@ -67,7 +67,7 @@ async def agent_pages(
     after: str = "",
     *,
     asker_prefix: str = "",
-) -> AsyncGenerator[state_pb2.ListAgentsResponse, None]:
+) -> AsyncGenerator[state_pb2.ListAgentsResponse]:
     """Yield the pages of `list_agents` as the nodes send them."""
     check_text(prefix=prefix, after=after)
     request = state_pb2.ListAgentsRequest(
@@ -89,7 +89,7 @@ def is_listed(name: str, prefix: str) -> bool:
     return prefix.startswith(QUESTIONS) or not name.startswith(QUESTIONS)
 
 
-async def list_leases(read: PagedRead, namespace: str, prefix: str) -> AsyncGenerator[LeaseInfo, None]:
+async def list_leases(read: PagedRead, namespace: str, prefix: str) -> AsyncGenerator[LeaseInfo]:
     """Yield the leases of agents with this name prefix. Those of pauses are left out, unless the prefix is theirs."""
     check_text(prefix=prefix)
     request = lease_pb2.ListLeasesRequest(namespace=namespace, prefix=prefix, limit=_PAGE)
@@ -103,7 +103,7 @@ async def list_leases(read: PagedRead, namespace: str, prefix: str) -> AsyncGene
         request.after.CopyFrom(page.leases[-1].agent)
 
 
-async def list_namespaces(calls: Calls, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[str, None]:
+async def list_namespaces(calls: Calls, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[str]:
     """Yield the namespaces that have agents or contexts, ordered by name."""
     request = state_pb2.ListNamespacesRequest()
     while True:

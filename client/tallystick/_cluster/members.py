@@ -8,7 +8,7 @@ otherwise the refusal is raised.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick._model.json import check_text
 from tallystick._model.status import MemberInfo, member_infos
@@ -17,7 +17,6 @@ from tallystick._rpc.repeating import AS_IT_IS, if_undecided
 from tallystick.errors import Denied, Refused, TallystickError, Unavailable, Undecided
 from tallystick.v1 import cluster_pb2
 
-RequestT = TypeVar("RequestT")
 Found = dict[str, MemberInfo]
 
 _REPEAT: Final = (
@@ -160,7 +159,7 @@ class Members:
             answer = await self._calls.change(lambda node: node.members.TransferLeadership, request, retry)
         return answer.leader_id
 
-    async def _change(
+    async def _change[RequestT](
         self,
         method: Method[RequestT, cluster_pb2.MembersResponse],
         request: RequestT,

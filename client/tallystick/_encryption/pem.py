@@ -7,11 +7,11 @@ import re
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._os.system import IS_LINUX, memory_file
 
-Source: TypeAlias = str | Path | bytes
+type Source = str | Path | bytes
 """The path of a file, or its content."""
 
 _BLOCK: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----((?:(?!-----).)*)-----END \1-----", re.DOTALL)

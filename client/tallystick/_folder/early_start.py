@@ -43,6 +43,6 @@ def start_early(folder: Path) -> EarlyStart | None:
         lock = LockFile(folder / CLIENTS_NAME)
         if serving_socket(folder) is None and lock.try_lock(fcntl.LOCK_SH):
             return EarlyStart(lock, NodeStart(folder))
-    except (OSError, TallystickError):
+    except OSError, TallystickError:
         pass
     return None

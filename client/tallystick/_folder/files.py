@@ -124,7 +124,7 @@ def answers(path: str) -> bool:
             probe.connect(path)
         except BlockingIOError:  # other connections are waiting to be accepted
             return True
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         return True
 

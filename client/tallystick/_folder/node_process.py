@@ -113,6 +113,6 @@ def _failure(folder: Path, text: str) -> TallystickError:
     try:
         report = json.loads(last)
         return error_for(report["reason"], report["message"], {"folder": str(folder)})
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         message = f"the node of {folder} could not start: {last}"
         return Unavailable(message, reason=Reason.NODE_NOT_STARTED, metadata={"folder": str(folder)})

@@ -59,5 +59,5 @@ def _differs(one: object, other: object, depth: int) -> bool:
         return not is_same_code or (depth > 0 and has_other_closure(one, other, depth - 1))
     try:
         return one is not other and bool(one != other)
-    except (TypeError, ValueError):  # as for arrays, whose comparison has no truth value
+    except TypeError, ValueError:  # as for arrays, whose comparison has no truth value
         return True

@@ -14,9 +14,7 @@ from collections.abc import Iterator
 from itertools import dropwhile, islice, pairwise
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import Final, TypeVar
-
-ErrorT = TypeVar("ErrorT", bound=Exception)
+from typing import Final
 
 _PACKAGE: Final = (str(Path(__file__).parents[1]) + os.sep, contextlib.__file__)
 _SCHEDULERS: Final = tuple(str(Path(str(module.__file__)).parent) + os.sep for module in (asyncio, concurrent.futures))
@@ -52,7 +50,7 @@ def is_in_pool_task(thread: threading.Thread) -> bool:
     return any((module_of(each), each.f_code.co_name) == ("concurrent.futures.thread", "run") for each in frames)
 
 
-def shortened(error: ErrorT) -> ErrorT:
+def shortened[ErrorT: Exception](error: ErrorT) -> ErrorT:
     """Return the error of a step without the twenty frames between its call and its function."""
     kept = [part for part in _parts(error.__traceback__) if not _is_internal(part)]
     if not kept:

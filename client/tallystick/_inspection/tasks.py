@@ -13,17 +13,16 @@ import contextvars
 import functools
 import gc
 import inspect
-import sys
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from tallystick._inspection.closures import captured
 from tallystick._inspection.stacks import innermost_frames, is_of_client, module_of, outward
 
-_Task: TypeAlias = "asyncio.Task[Any]"
-_Future: TypeAlias = "asyncio.Future[Any]"
+type _Task = asyncio.Task[Any]
+type _Future = asyncio.Future[Any]
 
 _TIMERS: Final = frozenset({asyncio.sleep.__code__, asyncio.to_thread.__code__})
 _TIMED: Final = frozenset({asyncio.wait.__code__, asyncio.wait_for.__code__})
@@ -126,10 +125,10 @@ class Survey:
     def _is_in_call(self, task: _Task) -> bool:
         if self.calls.get(task):
             return True
-        return _waiter(task) is not None and (context := _context_of(task)) is not None and self.awaits_call(context)
+        return _waiter(task) is not None and self.awaits_call(task.get_context())
 
     def _is_started_by_code(self, task: _Task) -> bool:
-        frames = self._frames(task) if (context := _context_of(task)) is not None and self.is_own(context) else []
+        frames = self._frames(task) if self.is_own(task.get_context()) else []
         return bool(frames) and not module_of(frames[0]).startswith("grpc.")
 
     def _thread_frames(self) -> list[types.FrameType | None]:
@@ -152,8 +151,6 @@ class Survey:
                 match frame.f_code.co_name:
                     case "_wait":
                         return [part for each in frame.f_locals["fs"] for part in _parts(each)]
-                    case "wait_for" if "waiter" in frame.f_locals:  # Python 3.11
-                        return _parts(frame.f_locals["fut"])
                     case "_wait_for_one":  # `as_completed`
                         return []
         if (waiter := _waiter(task)) is None:
@@ -257,11 +254,3 @@ def _has_time_limit(coroutine: types.CoroutineType[Any, Any, Any]) -> bool:
     # Inside `async with asyncio.timeout(...)`, the coroutine refers to that object or to its `__aexit__`.
     held = (each.__self__ if type(each) is types.MethodType else each for each in gc.get_referents(coroutine))
     return any(type(each) is asyncio.Timeout and each.when() is not None and "[active]" in repr(each) for each in held)
-
-
-def _context_of(task: Any) -> contextvars.Context | None:
-    """Return the context of a task that waits. Python 3.11 has it only beside the callback that wakes the task."""
-    if sys.version_info >= (3, 12):
-        return task.get_context()
-    callbacks = _private(_private(task, "_fut_waiter"), "_callbacks") or ()
-    return next((context for wake, context in callbacks if getattr(wake, "__self__", None) is task), None)

@@ -15,7 +15,7 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 from zoneinfo import ZoneInfo
 
 import orjson
@@ -28,7 +28,7 @@ _KEPT: Final = frozenset({str, bytes, int, bool, type(None)})
 _MASK: Final = b"**********"
 """What Pydantic writes for a secret."""
 
-_Dump: TypeAlias = Callable[[Any], object]
+type _Dump = Callable[[Any], object]
 
 
 def to_json(value: object, *, has_unset_nulls: bool = True) -> JSON:
@@ -169,7 +169,7 @@ def _without_unset_nulls(model: Any) -> object:
                 key: pruned(item, given.get(key)) for key, item in whole.items() if item is not None or key in given
             }
         if isinstance(whole, list | tuple) and isinstance(given, list | tuple) and len(whole) == len(given):
-            return list(map(pruned, whole, given))
+            return list(map(pruned, whole, given, strict=False))
         return whole
 
     return pruned(_dumped(model), _dumped(model, exclude_unset=True))
@@ -239,7 +239,7 @@ def _convert_other(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
         raise _refused(value, "Pydantic, which converts more types, is not installed") from None
     try:
         return decode(encode(to_jsonable_python(value)))
-    except (PydanticSerializationError, UnicodeDecodeError):
+    except PydanticSerializationError, UnicodeDecodeError:
         raise _refused(value) from None
 
 

@@ -16,15 +16,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cached_property
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
-SourceT = TypeVar("SourceT")
-TargetT = TypeVar("TargetT", covariant=True)
-
-Function: TypeAlias = Callable[[Any], object]
-Rule: TypeAlias = str | Function | tuple[str, Function]
+type Function = Callable[[Any], object]
+type Rule = str | Function | tuple[str, Function]
 
 REPEATED: Final = "tuple"
 """Start of the type of a repeated field."""
@@ -41,7 +38,7 @@ class Fields:
     def __init__(self, **rules: Rule) -> None:
         self._rules = rules
 
-    def __call__(
+    def __call__[SourceT, TargetT](
         self,
         source: type[SourceT],
         target: type[TargetT],
@@ -63,7 +60,7 @@ class Fields:
 
 
 @dataclasses.dataclass(frozen=True)
-class Converter(Generic[SourceT, TargetT]):
+class Converter[SourceT, TargetT]:
     """Converts objects of one class to another. See `Fields`."""
 
     source: type[SourceT]

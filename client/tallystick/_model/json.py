@@ -110,7 +110,7 @@ class PayloadRef(Mapping[str, "str | int"]):
 JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | bytes | int | float | bool | None"
 """A decoded JSON value, which may hold bytes."""
 
-ObjectLike: TypeAlias = Mapping[str, Any]
+type ObjectLike = Mapping[str, Any]
 """A JSON object. Its values are checked at run time, since a TypedDict fits no narrower type of mapping."""
 
 JSONLike: TypeAlias = "ObjectLike | Sequence[JSONLike] | Secret | str | bytes | int | float | bool | None"
@@ -119,7 +119,7 @@ JSONLike: TypeAlias = "ObjectLike | Sequence[JSONLike] | Secret | str | bytes | 
 These are dicts, lists, tuples, scalars and bytes, but no subclasses of dict or list, `PayloadRef` and `Secret`.
 """
 
-Key: TypeAlias = str | int | UUID
+type Key = str | int | UUID
 """An idempotency key or an id. A number or a UUID stands for its text."""
 
 MAX_DEPTH: Final = 200

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from datetime import datetime
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick._model.events import (
     BranchDeletedEvent,
@@ -238,7 +238,7 @@ def schema(schema: Schema) -> Record:
     return {**fields(schema, document_json=None, replayed=None), "document": schema.document}
 
 
-Retained: TypeAlias = CompactedEvent | PinnedEvent | RetentionEvent
+type Retained = CompactedEvent | PinnedEvent | RetentionEvent
 
 
 def record(event: Retained) -> dict[str, object]:

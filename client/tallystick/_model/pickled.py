@@ -4,16 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import fields
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def reads_older_pickles(kind: type[T]) -> type[T]:
-    """Let a frozen dataclass load pickles that lack its newest fields. Those fields get their defaults.
-
-    It must stand above `@dataclass`, which before Python 3.11.4 replaces a `__setstate__` of the class.
-    """
+def reads_older_pickles[T](kind: type[T]) -> type[T]:
+    """Let a frozen dataclass load pickles that lack its newest fields. Those fields get their defaults."""
     kind.__setstate__ = _set_fields  # type: ignore[attr-defined]
     return kind
 

@@ -19,7 +19,7 @@ import ssl
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
@@ -48,8 +48,6 @@ _SHARED: Final[dict[str, Callable[[Any], bool]]] = {
 """Which streams share the connection. A busy watch doesn't, since each message would take a round trip."""
 
 Metadata = tuple[tuple[str, str], ...]
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +169,7 @@ class MultiplexedChannel:
         self._no_frames_until_s = self._clock() + limits.FRAMES_RETRY_S
 
 
-class _Method(Generic[RequestT, ResponseT]):
+class _Method[RequestT, ResponseT]:
     """One unary method, with the arguments of gRPC's. Cancelling the task that awaits a call cancels the call."""
 
     def __init__(
@@ -332,7 +330,7 @@ class _CallStream:
             if self._frames is not None:
                 await self._frames.exchange.wait_answered()
             await self._stream.done_writing()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError:
             pass  # the stream has ended; `_read` reports why
         except asyncio.CancelledError:
             if not self.is_closing:  # Otherwise the stream would take calls, and never send them.
@@ -377,7 +375,7 @@ class _CallStream:
             named = calls_pb2.FramesEndpoint(address=options.route(named.address), ticket=named.ticket)
         try:
             await frames.open(options, named)
-        except (OSError, ValueError):  # `ValueError`: the address is not valid
+        except OSError, ValueError:  # `ValueError`: the address is not valid
             self._avoid_frames()
             return
         if frames.is_open:  # it may have failed in the same pass of the event loop

@@ -12,7 +12,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -58,9 +58,7 @@ class Answer(Protocol):
         """The header, with the node's revision and the leader's endpoint."""
 
 
-RequestT = TypeVar("RequestT")
-AnswerT = TypeVar("AnswerT", bound=Answer)
-Method = Callable[[Endpoint], "UnaryUnaryMultiCallable[RequestT, AnswerT]"]
+type Method[RequestT, AnswerT] = Callable[[Endpoint], UnaryUnaryMultiCallable[RequestT, AnswerT]]
 
 _failed_at: Final[WeakKeyDictionary[BaseException, Endpoints]] = WeakKeyDictionary()
 """For the error of each failed attempt, the endpoints of the client that made it."""
@@ -115,7 +113,7 @@ class Calls:
         self._keys = (self._keys + 1) % 2**32
         return f"{self._keys:08x}{self.runtime.new_key()[-24:]}"
 
-    async def write(
+    async def write[RequestT, AnswerT: Answer](
         self,
         method: Method[RequestT, AnswerT],
         request: RequestT,
@@ -138,7 +136,9 @@ class Calls:
             self.before_write(request)
         return await self._unary(method, request, self.retry(timeout_s, key), to_leader=to_leader, writes=True)
 
-    async def queue_write(self, method: Method[RequestT, AnswerT], request: RequestT, key: str = "") -> AnswerT:
+    async def queue_write[RequestT, AnswerT: Answer](
+        self, method: Method[RequestT, AnswerT], request: RequestT, key: str = ""
+    ) -> AnswerT:
         """Send a write of a run in its turn. Its time limit begins again whenever an earlier one is answered.
 
         Thousands at once would time out at the node and be repeated, with the renewal of their lease behind them.
@@ -155,14 +155,16 @@ class Calls:
             self._written_s = self.runtime.clock()
             return answer
 
-    async def change(self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry) -> AnswerT:
+    async def change[RequestT, AnswerT: Answer](
+        self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry
+    ) -> AnswerT:
         """Send a write without a key. Afterwards `retry.maybe_applied` says whether an attempt may have been applied.
 
         Raises: as `write`; a refusal may be caused by an earlier attempt of this call that was applied.
         """
         return await self._unary(method, request, retry, to_leader=True, writes=True)
 
-    async def ask_leader(
+    async def ask_leader[RequestT, AnswerT: Answer](
         self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry, leads: Callable[[AnswerT], bool]
     ) -> AnswerT:
         """Send a read to one node after the other until the leader answers: that is where `leads` returns True.
@@ -173,7 +175,7 @@ class Calls:
         """
         return await self._unary(method, request, retry, to_leader=True, writes=False, accepts=leads)
 
-    async def read(
+    async def read[RequestT, AnswerT: Answer](
         self,
         method: Method[RequestT, AnswerT],
         request: RequestT,
@@ -305,7 +307,7 @@ class Calls:
         if self.closed and (task is None or not task.cancelling()):
             raise AttemptError(Failure(_closed(), maybe_applied=writes)) from None
 
-    async def _unary(
+    async def _unary[RequestT, AnswerT: Answer](
         self,
         method: Method[RequestT, AnswerT],
         request: RequestT,
@@ -337,7 +339,7 @@ class Calls:
             self.failed(endpoint, failure)
             await asyncio.sleep(retry.after(failure, self.runtime.clock()))
 
-    async def once(
+    async def once[RequestT, AnswerT: Answer](
         self,
         endpoint: Endpoint,
         method: Method[RequestT, AnswerT],

@@ -13,12 +13,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick._util.shield import shield
 from tallystick.errors import TallystickError
-
-T = TypeVar("T")
 
 MOST: Final = 256
 """Maximum number of requests that finish in the background."""
@@ -63,7 +61,7 @@ def raise_if_cancelled(since: int = 0) -> None:
         raise asyncio.CancelledError from None
 
 
-async def run_uncancelled(work: Coroutine[object, object, T]) -> T:
+async def run_uncancelled[T](work: Coroutine[object, object, T]) -> T:
     """Run short work to its end, even if the caller is cancelled, and return its result.
 
     Raises:
@@ -119,7 +117,7 @@ class Background:
         """Requests whose caller was cancelled, with the names of their agents."""
         self._giving_back: set[asyncio.Task[object]] = set()
 
-    async def finish(
+    async def finish[T](
         self, request: Coroutine[object, object, T], give_back: Callable[[T], Awaitable[object]], agent: str = ""
     ) -> T:
         """Return the answer of a request that acquires something.
@@ -138,7 +136,7 @@ class Background:
             raise
         return await self._answer(asyncio.create_task(request), give_back, agent)
 
-    async def complete(self, request: Coroutine[object, object, T], agent: str = "") -> T:
+    async def complete[T](self, request: Coroutine[object, object, T], agent: str = "") -> T:
         """Return the answer of a request that gives something back. It continues if the caller is cancelled."""
         task = asyncio.create_task(request)
         self._giving_back.add(task)
@@ -163,7 +161,9 @@ class Background:
         for task in self._ending:
             task.cancel()
 
-    async def _answer(self, task: asyncio.Task[T], give_back: Callable[[T], Awaitable[object]] | None, agent: str) -> T:
+    async def _answer[T](
+        self, task: asyncio.Task[T], give_back: Callable[[T], Awaitable[object]] | None, agent: str
+    ) -> T:
         try:
             await asyncio.wait((task,))  # Unlike `await task`, this doesn't pass a cancel on.
             return task.result()
@@ -180,7 +180,7 @@ class Background:
             await asyncio.wait((ending,))
 
 
-async def _end(task: asyncio.Future[T], give_back: Callable[[T], Awaitable[object]] | None) -> None:
+async def _end[T](task: asyncio.Future[T], give_back: Callable[[T], Awaitable[object]] | None) -> None:
     with suppress(TallystickError, TimeoutError):
         async with asyncio.timeout(END_S):
             answer = await task

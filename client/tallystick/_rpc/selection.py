@@ -107,7 +107,7 @@ def _is_equal(stored: object, wanted: object) -> bool:
     if isinstance(stored, dict) and isinstance(wanted, dict):
         return stored.keys() == wanted.keys() and all(_is_equal(stored[key], wanted[key]) for key in stored)
     if isinstance(stored, list) and isinstance(wanted, list):
-        return len(stored) == len(wanted) and all(map(_is_equal, stored, wanted))
+        return len(stored) == len(wanted) and all(map(_is_equal, stored, wanted, strict=False))
     return isinstance(stored, bool) == isinstance(wanted, bool) and stored == wanted
 
 

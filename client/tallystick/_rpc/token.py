@@ -18,14 +18,14 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partialmethod
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import grpc
 
 from tallystick._rpc import call_limits as limits
 from tallystick.errors import Invalid, TallystickError, Unavailable
 
-TokenLike: TypeAlias = str | Path | Callable[[], str]
+type TokenLike = str | Path | Callable[[], str]
 
 HASH_KEY: Final = "token_hash"
 """In the metadata of a refusal: the first `HASH_CHARS` hex digits of the token's SHA-256."""

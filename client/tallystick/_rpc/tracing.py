@@ -15,7 +15,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from tallystick._model.json import JSON
-from tallystick._rpc.calls import AnswerT, Calls, Method, RequestT
+from tallystick._rpc.calls import Answer, Calls, Method
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Retry
 from tallystick._version import __version__
@@ -86,7 +86,7 @@ class TracedCalls(Calls):
             carrier[BEGAN] = began_unix_ms
         return carrier or given
 
-    async def _unary(
+    async def _unary[RequestT, AnswerT: Answer](
         self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry, **options: Any
     ) -> AnswerT:
         if not trace.get_current_span().is_recording() or isinstance(request, _RENEWALS):
@@ -105,7 +105,9 @@ class TracedCalls(Calls):
             return answer
 
 
-def _propagating(method: Method[RequestT, AnswerT], span: trace.Span | None) -> Method[RequestT, AnswerT]:
+def _propagating[RequestT, AnswerT: Answer](
+    method: Method[RequestT, AnswerT], span: trace.Span | None
+) -> Method[RequestT, AnswerT]:
     """Return a method that sends the current trace context, and adds each attempt to the call's span, if any."""
     carrier = {NO_SPANS: "1"} if span is None else {}
     PROPAGATOR.inject(carrier)

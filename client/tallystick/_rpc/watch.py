@@ -11,7 +11,7 @@ import itertools
 import math
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, nullcontext
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -32,13 +32,9 @@ if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable
 
 
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT", bound=Answer)
-
-
 async def watch(
     calls: Calls, request: state_pb2.WatchRequest, after: Revision | None, timeout_s: float | None
-) -> AsyncGenerator[Event, None]:
+) -> AsyncGenerator[Event]:
     """Yield events until the watch is closed or refused. `request` has no cursor yet."""
     async with aclosing(watch_with_progress(calls, request, after, timeout_s)) as items:
         async for item in items:
@@ -48,7 +44,7 @@ async def watch(
 
 async def watch_with_progress(
     calls: Calls, request: state_pb2.WatchRequest, after: Revision | None, timeout_s: float | None
-) -> AsyncGenerator[Event | Revision, None]:
+) -> AsyncGenerator[Event | Revision]:
     """Yield events, and between them each revision up to which a node has sent all that match."""
     # The starting point is fixed before the first stream, so that no event is missed if that stream fails.
     cursor = Cursor(after if after is not None else await current_revision(calls, request.namespace))
@@ -84,12 +80,12 @@ async def watch_with_progress(
             await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))
 
 
-async def follow(
+async def follow[RequestT, ResponseT: Answer](
     calls: Calls,
     method: Callable[[Endpoint], UnaryStreamMultiCallable[RequestT, ResponseT]],
     request: RequestT,
     response_type: type[ResponseT],
-) -> AsyncGenerator[ResponseT, None]:
+) -> AsyncGenerator[ResponseT]:
     """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
     retry: Retry | None = None
 
@@ -132,7 +128,7 @@ async def current_revision(calls: Calls, namespace: str) -> Revision:
     return convert.revision(answer.header.revision)
 
 
-async def read_watch(
+async def read_watch[RequestT, ResponseT: Answer](
     calls: Calls,
     endpoint: Endpoint,
     method: Callable[[Endpoint], UnaryStreamMultiCallable[RequestT, ResponseT]],
@@ -140,7 +136,7 @@ async def read_watch(
     response_type: type[ResponseT],
     *,
     metadata: Sequence[tuple[str, str]] = (),
-) -> AsyncGenerator[ResponseT, None]:
+) -> AsyncGenerator[ResponseT]:
     """Yield the messages of one node.
 
     Raises:

@@ -6,10 +6,8 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Hashable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
-
-KeyT = TypeVar("KeyT", bound=Hashable)
 
 _LONG_WAIT_S: Final = 5.0
 _held: Final[ContextVar[frozenset[tuple[int, Hashable]]]] = ContextVar("tallystick_held_keys", default=frozenset())
@@ -22,7 +20,9 @@ class KeyedLocks:
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def hold(self, key: KeyT, on_long_wait: Callable[[KeyT], None] | None = None) -> AsyncGenerator[None]:
+    async def hold[KeyT: Hashable](
+        self, key: KeyT, on_long_wait: Callable[[KeyT], None] | None = None
+    ) -> AsyncGenerator[None]:
         """Wait until no other task holds the key, and hold it within the block.
 
         Code that is called within the block can enter it again, so that it does not wait for itself.

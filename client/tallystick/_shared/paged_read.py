@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import AnswerT, Method
+from tallystick._rpc.calls import Answer, Method
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
@@ -15,9 +15,6 @@ from tallystick.v1 import common_pb2
 class _Request(Protocol):
     @property
     def options(self) -> common_pb2.ReadOptions: ...
-
-
-RequestT = TypeVar("RequestT", bound=_Request)
 
 
 class PagedRead:
@@ -29,12 +26,16 @@ class PagedRead:
         self._timeout_s = timeout_s
         self._met_older_node = False
 
-    def send(self, method: Method[RequestT, AnswerT], request: RequestT) -> Awaitable[AnswerT]:
+    def send[RequestT: _Request, AnswerT: Answer](
+        self, method: Method[RequestT, AnswerT], request: RequestT
+    ) -> Awaitable[AnswerT]:
         """Send a request with the client's present session. Raises as `Calls.read`."""
         request.options.CopyFrom(self.calls.session.read_options(self.consistency))
         return self.calls.read(method, request, consistency=self.consistency, timeout_s=self._timeout_s)
 
-    async def send_if_supported(self, method: Method[RequestT, AnswerT], request: RequestT) -> AnswerT | None:
+    async def send_if_supported[RequestT: _Request, AnswerT: Answer](
+        self, method: Method[RequestT, AnswerT], request: RequestT
+    ) -> AnswerT | None:
         """Do the same, but return None once a node has not known the method. The next read asks again."""
         if self._met_older_node:
             return None

@@ -12,11 +12,9 @@ import functools
 import inspect
 import queue
 from collections.abc import Callable, Coroutine
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import Final, cast
 
-T = TypeVar("T")
-
-Submit: TypeAlias = "Callable[[Coroutine[object, None, T]], concurrent.futures.Future[T]]"
+type Submit[T] = Callable[[Coroutine[object, None, T]], concurrent.futures.Future[T]]
 """Starts a coroutine on the event loop, from another thread."""
 
 CALLER_ERROR: Final[contextvars.ContextVar[BaseException | None]] = contextvars.ContextVar(
@@ -33,7 +31,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def result_of(future: concurrent.futures.Future[T]) -> T:
+def result_of[T](future: concurrent.futures.Future[T]) -> T:
     """Wait for a future. Its own `result` returns None for an error that is false, such as one with a length of 0."""
     if (error := future.exception()) is None:
         return future.result()
@@ -43,7 +41,7 @@ def result_of(future: concurrent.futures.Future[T]) -> T:
         del error, future  # The traceback refers to this frame.
 
 
-def run_with_callbacks(
+def run_with_callbacks[T](
     loop: asyncio.AbstractEventLoop,
     submit: Submit[T],
     make: Callable[[CallerThread], Coroutine[object, None, T]],
@@ -91,7 +89,7 @@ class CallerThread:
         self._loop = loop
         self._send = send
 
-    def __call__(self, given: T) -> T:
+    def __call__[T](self, given: T) -> T:
         """Wrap a function in a coroutine function that calls it on the caller's thread. Return other values as is."""
         if not callable(given):
             return given

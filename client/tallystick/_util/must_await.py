@@ -6,15 +6,12 @@ import functools
 import inspect
 import types
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, NoReturn, TypeVar, cast
-
-T = TypeVar("T")
-MethodT = TypeVar("MethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
+from typing import Any, NoReturn, cast
 
 _RESULTS = (str, bytes, int, float, list, dict, type(None))
 
 
-class MustAwait(Coroutine[Any, Any, T]):
+class MustAwait[T](Coroutine[Any, Any, T]):
     """A coroutine that raises `TypeError` if it is tested or compared as if it were its own result.
 
     Args:
@@ -82,6 +79,6 @@ class MustAwaitMethod:
         return MustAwait(self.__wrapped__(*args, **kwargs), self.__wrapped__.__name__)
 
 
-def must_await(method: MethodT) -> MethodT:
+def must_await[MethodT: Callable[..., Coroutine[Any, Any, Any]]](method: MethodT) -> MethodT:
     """Decorate an `async def` method whose result decides what a program does next."""
     return cast("MethodT", MustAwaitMethod(method))

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def shield(work: Awaitable[T]) -> T:
+async def shield[T](work: Awaitable[T]) -> T:
     """Return the result of the work. Cancelling the caller does not cancel the work.
 
-    From Python 3.14 on, `asyncio.shield` logs an error if the work fails after a caller was cancelled, even if its
-    owner handles that failure. Here that is ordinary: a read times out, and then its shared request finds no leader.
+    `asyncio.shield` logs an error if the work fails after a caller was cancelled, even if its owner handles that
+    failure. Here that is ordinary: a read times out, and then its shared request finds no leader.
     """
     future = asyncio.ensure_future(work)
     if not future.done():

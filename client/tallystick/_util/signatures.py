@@ -7,6 +7,7 @@ import inspect
 import sys
 import types
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -17,12 +18,8 @@ _MISSING_NAMES: Final = 32
 
 
 def signature(function: Callable[..., object]) -> inspect.Signature:
-    """Do the same as `inspect.signature`, which on Python 3.14 would raise `NameError` for an undefined annotation."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
+    """Do the same as `inspect.signature`, which would raise `NameError` for an undefined annotation."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def annotation(function: Callable[..., object], name: str) -> object:
@@ -33,7 +30,7 @@ def annotation(function: Callable[..., object], name: str) -> object:
     try:
         found = signature(function)
         written = found.return_annotation if name == "return" else found.parameters[name].annotation
-    except (TypeError, ValueError, KeyError):
+    except TypeError, ValueError, KeyError:
         return Any
     if written is inspect.Signature.empty:
         return Any
@@ -46,17 +43,9 @@ def field_annotations(kind: type) -> dict[str, object]:
     found: dict[str, object] = {}
     for base in reversed(kind.__mro__):
         module = getattr(sys.modules.get(base.__module__), "__dict__", {})
-        for name, written in _written_fields(base).items():
+        for name, written in get_annotations(base, format=Format.FORWARDREF).items():
             found[name] = _resolved(written, {**vars(base), **module}, {base.__name__: base})
     return found
-
-
-def _written_fields(kind: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(kind)
 
 
 def _defining(function: Callable[..., object]) -> object:

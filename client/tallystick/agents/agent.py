@@ -12,7 +12,7 @@ from contextlib import nullcontext, suppress
 from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Final, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, cast, overload
 
 from tallystick import ops
 from tallystick._model import convert
@@ -86,13 +86,13 @@ from tallystick.runs.threads import RunExecutor
 from tallystick.runs.turn import OnOpen, Turn
 from tallystick.schemas.compatible_versions import check_comparable
 from tallystick.schemas.migration_results import Brought
-from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot, as_model, as_state
+from tallystick.schemas.pydantic_models import Model, ModelInstance, TypedSnapshot, as_model, as_state
 from tallystick.schemas.version_cache import has_no_state
 from tallystick.v1 import common_pb2, reads_pb2
 from tallystick.workflows import handle
-from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow, budget_of, stored_call
+from tallystick.workflows.decorator import Startable, Workflow, budget_of, stored_call
 from tallystick.workflows.execution import Execution, current_execution
-from tallystick.workflows.handle import ResultT, RunHandle
+from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.results import results
 from tallystick.workflows.run_claims import RunClaim, claim
 from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
@@ -104,9 +104,6 @@ if TYPE_CHECKING:
     from tallystick.contexts.run_replica import Draft
 
 DEFAULT_TAIL: Final = 100
-
-
-ScalarT = TypeVar("ScalarT", bool, int, float, str)
 
 
 class Agent:
@@ -259,7 +256,7 @@ class Agent:
         last: int | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Snapshot, None]:
+    ) -> AsyncGenerator[Snapshot]:
         """Yield the states at many points, in the order given. In ascending or descending order they cost one replay.
 
         Example:
@@ -340,7 +337,7 @@ class Agent:
                 self._seen_state = b"{}"
                 return empty
 
-    async def rehydrate_as(
+    async def rehydrate_as[ModelT: Model](
         self,
         model: type[ModelT],
         *,
@@ -390,7 +387,7 @@ class Agent:
         raw: bool = False,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[DecidedMutation, None]:
+    ) -> AsyncGenerator[DecidedMutation]:
         """Yield the mutations after a seq, oldest first, up to the end of the log.
 
         `after_seq=0` begins with the oldest mutation that retention has kept; see `tallystick.history.beginning`.
@@ -841,7 +838,7 @@ class Agent:
         prefix: str = "",
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Checkpoint, None]:
+    ) -> AsyncGenerator[Checkpoint]:
         """Yield the checkpoints in the order of their creation, oldest first. The nodes apply the filters.
 
         Example:
@@ -953,21 +950,21 @@ class Agent:
     # Runs and steps
 
     @overload
-    async def run(
+    async def run[ResultT](
         self, function: Callable[..., Awaitable[ResultT]], *args: object, resume: bool,
         ttl_s: float = ..., **kwargs: object,
     ) -> ResultT: ...  # fmt: skip
     @overload
-    async def run(
+    async def run[ResultT](
         self, function: Callable[..., Awaitable[ResultT]], *args: object, resume: bool = ...,
         ttl_s: float, **kwargs: object,
     ) -> ResultT: ...  # fmt: skip
     @overload
-    async def run(
+    async def run[**P, ResultT](
         self, function: Callable[Concatenate[Any, P], Awaitable[ResultT]], *args: P.args,
         **kwargs: P.kwargs,
     ) -> ResultT: ...  # fmt: skip
-    async def run(  # type: ignore[misc]
+    async def run[ResultT](  # type: ignore[misc]
         self,
         function: Callable[..., Awaitable[ResultT]],
         *args: object,
@@ -1107,12 +1104,12 @@ class Agent:
         timeout_s: float | None = ...,
     ) -> bool: ...  # fmt: skip
     @overload
-    async def ask(
+    async def ask[ScalarT: (bool, int, float, str)](
         self, question: JSONLike, *, response_schema: type[ScalarT], id: Key | None = ...,
         timeout_s: float | None = ...,
     ) -> ScalarT: ...  # fmt: skip
     @overload
-    async def ask(
+    async def ask[ResultT](
         self, question: JSONLike, *, as_type: type[ResultT], response_schema: object = ..., id: Key | None = ...,
         timeout_s: float | None = ...,
     ) -> ResultT: ...  # fmt: skip
@@ -1243,75 +1240,75 @@ class Agent:
 
     # Typing can't add keywords to a ParamSpec, so each option has three forms, which check up to two arguments.
     @overload
-    async def start(
+    async def start[ResultT](
         self, workflow: Workflow[ResultT], /, *, id: Key | None, at: datetime | Duration | None = ...,
         timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None,
         at: datetime | Duration | None = ..., timeout: Duration | None = ..., if_busy: IfBusy = ...,  # noqa: ASYNC109
         **kwargs: object,
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, SecondT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
         *args: object, id: Key | None, at: datetime | Duration | None = ...,
         timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[ResultT](
         self, workflow: Workflow[ResultT], /, *, id: Key | None = ..., at: datetime | Duration | None,
         timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None = ...,
         at: datetime | Duration | None, timeout: Duration | None = ..., if_busy: IfBusy = ...,  # noqa: ASYNC109
         **kwargs: object,
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, SecondT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
         *args: object, id: Key | None = ..., at: datetime | Duration | None,
         timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[ResultT](
         self, workflow: Workflow[ResultT], /, *, id: Key | None = ..., at: datetime | Duration | None = ...,
         timeout: Duration | None, if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None = ...,
         at: datetime | Duration | None = ..., timeout: Duration | None, if_busy: IfBusy = ...,  # noqa: ASYNC109
         **kwargs: object,
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, SecondT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
         *args: object, id: Key | None = ..., at: datetime | Duration | None = ...,
         timeout: Duration | None, if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[ResultT](
         self, workflow: Workflow[ResultT], /, *, id: Key | None = ..., at: datetime | Duration | None = ...,
         timeout: Duration | None = ..., if_busy: IfBusy, **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None = ...,
         at: datetime | Duration | None = ..., timeout: Duration | None = ..., if_busy: IfBusy,  # noqa: ASYNC109
         **kwargs: object,
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[FirstT, SecondT, ResultT](
         self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT, second: SecondT, /,
         *args: object, id: Key | None = ..., at: datetime | Duration | None = ...,
         timeout: Duration | None = ..., if_busy: IfBusy, **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
-    async def start(
+    async def start[**P, ResultT](
         self, workflow: Startable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs,
     ) -> RunHandle[ResultT]: ...  # fmt: skip
     @overload
@@ -1319,7 +1316,7 @@ class Agent:
         self, workflow: str, /, *args: object, id: Key | None = ..., at: datetime | Duration | None = ...,
         timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
     ) -> RunHandle[Any]: ...  # fmt: skip
-    async def start(  # type: ignore[misc]
+    async def start[ResultT](  # type: ignore[misc]
         self,
         workflow: Workflow[ResultT] | str,
         /,
@@ -1393,9 +1390,9 @@ class Agent:
     @overload
     async def receive(self, *, timeout_s: float | None = ...) -> JSON: ...
     @overload
-    async def receive(self, *, as_type: type[ResultT], timeout_s: None = ...) -> ResultT: ...
+    async def receive[ResultT](self, *, as_type: type[ResultT], timeout_s: None = ...) -> ResultT: ...
     @overload
-    async def receive(self, *, as_type: type[ResultT], timeout_s: float | None) -> ResultT | None: ...
+    async def receive[ResultT](self, *, as_type: type[ResultT], timeout_s: float | None) -> ResultT | None: ...
     @overload
     async def receive(self, *, as_type: object, timeout_s: float | None = ...) -> Any: ...
     @must_await
@@ -1637,12 +1634,12 @@ class Agent:
         self, name: str, workflow: Workflow[Any], /, *, cron: str, timezone: str | tzinfo = ..., **kwargs: object,
     ) -> ScheduleInfo: ...  # fmt: skip
     @overload
-    async def schedule(
+    async def schedule[FirstT](
         self, name: str, workflow: Startable[Concatenate[FirstT, ...], Any], first: FirstT, /, *,
         cron: str, timezone: str | tzinfo = ..., **kwargs: object,
     ) -> ScheduleInfo: ...  # fmt: skip
     @overload
-    async def schedule(
+    async def schedule[FirstT, SecondT](
         self, name: str, workflow: Startable[Concatenate[FirstT, SecondT, ...], Any], first: FirstT,
         second: SecondT, /, *args: object, cron: str, timezone: str | tzinfo = ..., **kwargs: object,
     ) -> ScheduleInfo: ...  # fmt: skip
@@ -1849,7 +1846,7 @@ class Agent:
 
     def branches(
         self, *, consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> AsyncGenerator[BranchInfo, None]:
+    ) -> AsyncGenerator[BranchInfo]:
         """Yield the agent's branches ordered by name, `main` included. `timeout_s` limits the fetch of each page.
 
         Raises:

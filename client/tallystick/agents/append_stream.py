@@ -293,7 +293,7 @@ class AppendStream:
                     await call.write(item.request)
                 self._more.clear()
                 await self._more.wait()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError:
             self._unanswered.set()  # the call has ended: wake the reader, which gets the error
 
     async def _read(self, call: Call, endpoint: Endpoint) -> state_pb2.AppendStreamResponse:

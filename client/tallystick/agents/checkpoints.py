@@ -54,7 +54,7 @@ async def get(read: PagedRead, ref: common_pb2.AgentRef, name: str) -> Checkpoin
     return convert.checkpoint(answer.checkpoint)
 
 
-async def list_all(read: PagedRead, ref: common_pb2.AgentRef) -> AsyncGenerator[Checkpoint, None]:
+async def list_all(read: PagedRead, ref: common_pb2.AgentRef) -> AsyncGenerator[Checkpoint]:
     """Yield all checkpoints, oldest first."""
     request = state_pb2.ListCheckpointsRequest(agent=ref, limit=_PAGE)
     while True:
@@ -133,7 +133,7 @@ class CheckpointSearch:
         self._left = limit
         self._filter = CheckpointFilter(request.prefix, request.where)
 
-    async def results(self) -> AsyncGenerator[Checkpoint, None]:
+    async def results(self) -> AsyncGenerator[Checkpoint]:
         """Yield the checkpoints."""
         request, ref = self._request, self._request.agent
         while self._left != 0:

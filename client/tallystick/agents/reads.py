@@ -89,7 +89,7 @@ async def empty_snapshot(read: PagedRead, ref: common_pb2.AgentRef) -> Snapshot 
 
 async def list_mutations(
     read: PagedRead, ref: common_pb2.AgentRef, after_seq: int, limit: int | None, *, raw: bool
-) -> AsyncGenerator[DecidedMutation, None]:
+) -> AsyncGenerator[DecidedMutation]:
     """Yield the mutations after a seq, at most `limit` if that is given."""
     request = state_pb2.ListMutationsRequest(agent=ref, after_seq=after_seq, raw=raw)
     left = math.inf if limit is None else limit
@@ -171,7 +171,7 @@ class PartsRead:
         page = await self._page([point])
         return self._snapshot(page.states[0], page.header, is_at_end=at is None)
 
-    async def many(self, points: Sequence[reads_pb2.ReadPoint]) -> AsyncGenerator[Snapshot, None]:
+    async def many(self, points: Sequence[reads_pb2.ReadPoint]) -> AsyncGenerator[Snapshot]:
         """Yield the parts at each point."""
         done = 0
         while done < len(points):
@@ -221,7 +221,7 @@ class PartsRead:
 
 async def list_states(
     read: PagedRead, namespace: str, prefix: str, after: str, parts: Parts, limit: int | None
-) -> AsyncGenerator[NamedState, None]:
+) -> AsyncGenerator[NamedState]:
     """Yield the newest states of the agents that `list_agents` yields, if they have any of the parts."""
     check_text(prefix=prefix, after=after)
     left = None if limit is None else count("limit", limit)

@@ -25,7 +25,7 @@ import signal
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, Self, cast
 
 from tallystick._os.system import on_signals
 from tallystick._rpc.environment import Environment
@@ -55,7 +55,7 @@ _LEASE_WAIT_S: Final = 3600.0
 
 log = logging.getLogger(__name__)
 
-Program: TypeAlias = "Callable[[Agent, Lease], Awaitable[None]] | Callable[[Agent], Awaitable[None]]"
+type Program = Callable[[Agent, Lease], Awaitable[None]] | Callable[[Agent], Awaitable[None]]
 """The program of an agent. It runs from the start or continues from the agent's state."""
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Sequence
-from typing import TypeVar
 
 from tallystick._model import convert
 from tallystick._model.conversion import encode_object
@@ -19,7 +18,7 @@ from tallystick._model.log import (
     Mutation,
 )
 from tallystick._model.names import QUESTIONS
-from tallystick._rpc.calls import AnswerT, Method
+from tallystick._rpc.calls import Answer, Method
 from tallystick._rpc.for_run import for_run
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
@@ -30,16 +29,6 @@ from tallystick.runs.scope import record_use
 from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.v1 import branch_pb2, common_pb2, erasure_pb2, retention_pb2, state_pb2
-
-_WriteT = TypeVar(
-    "_WriteT",
-    state_pb2.AppendRequest,
-    state_pb2.CheckpointRequest,
-    state_pb2.DeleteAgentRequest,
-    branch_pb2.DeleteBranchRequest,
-    retention_pb2.DeleteCheckpointsRequest,
-    erasure_pb2.EraseAgentRequest,
-)
 
 
 class Writer:
@@ -58,7 +47,17 @@ class Writer:
     ) -> None:
         self.calls, self.ref, self.name, self.branch, self.fence, self.actor = calls, ref, name, branch, fence, actor
 
-    def send(self, method: Method[_WriteT, AnswerT], request: _WriteT, timeout_s: float | None) -> Awaitable[AnswerT]:
+    def send[
+        WriteT: (
+            state_pb2.AppendRequest,
+            state_pb2.CheckpointRequest,
+            state_pb2.DeleteAgentRequest,
+            branch_pb2.DeleteBranchRequest,
+            retention_pb2.DeleteCheckpointsRequest,
+            erasure_pb2.EraseAgentRequest,
+        ),
+        AnswerT: Answer,
+    ](self, method: Method[WriteT, AnswerT], request: WriteT, timeout_s: float | None) -> Awaitable[AnswerT]:
         """Send a write that has its key and its epoch. Raises as `Calls.write`."""
         key = request.idempotency_key
         return self.fence.send(request, lambda: self.calls.write(method, request, key=key, timeout_s=timeout_s))

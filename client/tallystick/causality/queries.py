@@ -66,7 +66,7 @@ async def _changed(
 
 async def watch_changed(
     calls: Calls, namespace: str, observed: Observed, timeout_s: float | None
-) -> AsyncGenerator[Changes, None]:
+) -> AsyncGenerator[Changes]:
     """Yield the changes at once, and after each further change. Resumes at another node when one fails.
 
     Raises:

@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 
 from tallystick._model.causality import Observed, ObservedContext, ObservedLog, observed_message
@@ -43,12 +43,8 @@ Log: TypeAlias = tuple[str, str]
 """An agent's name and a branch."""
 
 
-WhatT = TypeVar("WhatT", ObservedLog, ObservedContext)
-KeyT = TypeVar("KeyT", Log, str)
-
-
 @dataclass(slots=True)
-class _Seen(Generic[WhatT]):
+class _Seen[WhatT: (ObservedLog, ObservedContext)]:
     """A read with its number. Later reads have higher numbers."""
 
     what: WhatT
@@ -219,7 +215,9 @@ class ReadTracker:
         if len(data) <= CURSOR_BYTES:
             self._store(self._contexts, name, ObservedContext(name, cursor.guid, data), CONTEXTS_KEPT)
 
-    def _store(self, seen: OrderedDict[KeyT, _Seen[WhatT]], key: KeyT, what: WhatT, limit: int) -> None:
+    def _store[KeyT: (Log, str), WhatT: (ObservedLog, ObservedContext)](
+        self, seen: OrderedDict[KeyT, _Seen[WhatT]], key: KeyT, what: WhatT, limit: int
+    ) -> None:
         self._stamp += 1
         self._prepared.clear()
         seen[key] = _Seen(what, self._stamp)
@@ -247,7 +245,9 @@ class TaskReadTrackers:
         return tracker
 
 
-def _newer(seen: OrderedDict[KeyT, _Seen[WhatT]], stamp: int) -> list[_Seen[WhatT]]:
+def _newer[KeyT: (Log, str), WhatT: (ObservedLog, ObservedContext)](
+    seen: OrderedDict[KeyT, _Seen[WhatT]], stamp: int
+) -> list[_Seen[WhatT]]:
     """Return the reads after a number, oldest first."""
     newer: list[_Seen[WhatT]] = []
     for each in reversed(seen.values()):
@@ -258,6 +258,6 @@ def _newer(seen: OrderedDict[KeyT, _Seen[WhatT]], stamp: int) -> list[_Seen[What
     return newer
 
 
-def _end(seen: list[_Seen[WhatT]], limit: int, newest: int) -> int:
+def _end[WhatT: (ObservedLog, ObservedContext)](seen: list[_Seen[WhatT]], limit: int, newest: int) -> int:
     """Return the number of the last read that fits within the limit."""
     return seen[limit].stamp - 1 if len(seen) > limit else newest

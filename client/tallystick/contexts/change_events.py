@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias, cast
+from typing import cast
 
 import pycrdt
 
@@ -59,7 +59,7 @@ class XmlChanged:
     new: str
 
 
-TypeChange: TypeAlias = "KeysChanged | SequenceChanged | XmlChanged"
+type TypeChange = KeysChanged | SequenceChanged | XmlChanged
 
 
 def listen(root: SharedType, reported: Callable[[TypeChange], None]) -> Callable[[], None]:

@@ -321,7 +321,7 @@ class Context:
         self._watch()
         return self._audience.add(callback)
 
-    def changes(self) -> AsyncGenerator[ChangeOrLagged, None]:
+    def changes(self) -> AsyncGenerator[ChangeOrLagged]:
         """Iterate over all changes from now on, in order. `Lagged` replaces changes that were not read in time.
 
         Raises:
@@ -362,7 +362,7 @@ class Context:
 
     def history(
         self, *, after_number: int = 0, actor: str = "", timeout_s: float | None = None
-    ) -> AsyncGenerator[Edit, None]:
+    ) -> AsyncGenerator[Edit]:
         """Iterate over the edits after a number, oldest first; only those of `actor`, if given."""
         return self._stored.history(after_number=after_number, actor=actor, timeout_s=timeout_s)
 
@@ -370,7 +370,7 @@ class Context:
         """Return the author of each part of the content; only of one root, if given."""
         return await self._stored.blame(root, timeout_s=timeout_s)
 
-    def overlaps(self, *, after_number: int = 0, timeout_s: float | None = None) -> AsyncGenerator[Overlap, None]:
+    def overlaps(self, *, after_number: int = 0, timeout_s: float | None = None) -> AsyncGenerator[Overlap]:
         """Iterate over concurrent edits of the same key or range that the node found, oldest first."""
         return self._stored.overlaps(after_number=after_number, timeout_s=timeout_s)
 
@@ -392,7 +392,7 @@ class Context:
 
     def versions(
         self, *, consistency: Consistency = Consistency.LINEARIZABLE, timeout_s: float | None = None
-    ) -> AsyncGenerator[Version, None]:
+    ) -> AsyncGenerator[Version]:
         """Iterate over the named versions, by name."""
         return self._stored.versions(consistency=consistency, timeout_s=timeout_s)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
 
 import pycrdt
 
@@ -12,8 +11,8 @@ from tallystick.contexts.lib0 import Reader
 from tallystick.contexts.typed_document import convert_panics
 from tallystick.errors import Corrupt
 
-_Ranges: TypeAlias = list[tuple[int, int]]
-_Deletions: TypeAlias = dict[int, _Ranges]
+type _Ranges = list[tuple[int, int]]
+type _Deletions = dict[int, _Ranges]
 
 
 def of(update: bytes, state_vector: bytes) -> bytes:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import pycrdt
 
@@ -25,10 +25,10 @@ SCRATCH: Final = 3
 _EMBED: Final = b"\x00"
 """Stands for a value inside a text, which has the length 1."""
 
-Path: TypeAlias = tuple[str | int, ...]
-Delta: TypeAlias = Sequence[Mapping[str, Any]]
+type Path = tuple[str | int, ...]
+type Delta = Sequence[Mapping[str, Any]]
 """Steps "retain", "delete" and "insert", in elements of a list or in bytes of UTF-8."""
-Content: TypeAlias = bytearray | list[JSON] | dict[str, JSON]
+type Content = bytearray | list[JSON] | dict[str, JSON]
 """A root: a text as UTF-8, a list, or a map."""
 
 

@@ -113,11 +113,11 @@ class Presence:
         self._check()
         return tuple(self._others[writer] for writer in sorted(self._others))
 
-    def changes(self) -> AsyncGenerator[tuple[Present, ...], None]:
+    def changes(self) -> AsyncGenerator[tuple[Present, ...]]:
         """Iterate over the lists of other clients: the current one, and one after each change."""
         return self._changes()
 
-    async def _changes(self) -> AsyncGenerator[tuple[Present, ...], None]:
+    async def _changes(self) -> AsyncGenerator[tuple[Present, ...]]:
         seen: tuple[Present, ...] | None = None
         while True:
             changed = self._changed
@@ -214,7 +214,7 @@ class Presence:
                 state = context_pb2.PresenceState(writer=self._writer, clock=self._clock, state=self._own)
                 try:
                     await call.write(context_pb2.PresenceRequest(state=state))
-                except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                except grpc.aio.AioRpcError, asyncio.InvalidStateError:
                     return  # `_join` reads the reason
             is_due = bool(self._own)
             self._announced.clear()

@@ -42,7 +42,7 @@ class Contexts:
 
     async def list(
         self, prefix: str, consistency: Consistency | None, timeout_s: float | None
-    ) -> AsyncGenerator[ContextInfo, None]:
+    ) -> AsyncGenerator[ContextInfo]:
         """Iterate over the contexts with this name prefix, by name; see `Client.contexts`."""
         check_text(prefix=prefix)
         consistency = consistency or self._consistency

@@ -12,7 +12,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 from tallystick._model.json import JSONLike, split_pointer
 from tallystick._rpc.calls import AttemptError, Calls
@@ -43,10 +43,10 @@ KEEP_BOTH: Final = KeepBoth()
 KEPT_PAIRS: Final = 10_000
 """Number of overlaps answered by `KEEP_BOTH` that are remembered, so that they are not offered again."""
 
-_Pair: TypeAlias = tuple[str, int, int, int, int]
+type _Pair = tuple[str, int, int, int, int]
 
-Resolved: TypeAlias = "JSONLike | KeepBoth"
-Resolver: TypeAlias = "Callable[[Overlap], Resolved] | Callable[[Overlap], Awaitable[Resolved]]"
+type Resolved = JSONLike | KeepBoth
+type Resolver = Callable[[Overlap], Resolved] | Callable[[Overlap], Awaitable[Resolved]]
 """Function or coroutine function that gets an overlap, and returns the value for its path or `KEEP_BOTH`."""
 
 

@@ -19,7 +19,7 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick._encryption.store_file import StoreFile
 from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
@@ -55,7 +55,6 @@ _FORGET_SENT: Final = "DELETE FROM sent WHERE writer NOT IN (SELECT writer FROM 
 _PENDING: Final = "SELECT * FROM rows WHERE is_local AND level < 2 ORDER BY id"
 
 Statement = tuple[str, tuple[object, ...]]
-T = TypeVar("T")
 
 
 class SqliteStore:
@@ -227,7 +226,7 @@ class SqliteStore:
         if self._waiting:
             self._start()
 
-    async def _on_thread(self, function: Callable[[], T]) -> T:
+    async def _on_thread[T](self, function: Callable[[], T]) -> T:
         return await shield(asyncio.get_running_loop().run_in_executor(self._thread, function))
 
     # On the SQLite thread.

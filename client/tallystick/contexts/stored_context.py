@@ -140,7 +140,7 @@ class StoredContext:
 
     async def history(
         self, *, after_number: int = 0, actor: str = "", follow: bool = False, timeout_s: float | None = None
-    ) -> AsyncGenerator[Edit, None]:
+    ) -> AsyncGenerator[Edit]:
         """Iterate over the edits after a number, oldest first; only those of `actor`, if given.
 
         Args:
@@ -200,7 +200,7 @@ class StoredContext:
                 return lines[:limit]
             request.after = page.next
 
-    async def overlaps(self, *, after_number: int = 0, timeout_s: float | None = None) -> AsyncGenerator[Overlap, None]:
+    async def overlaps(self, *, after_number: int = 0, timeout_s: float | None = None) -> AsyncGenerator[Overlap]:
         """Iterate over concurrent edits of the same key or range that the node found, oldest first."""
         request = context_pb2.ListOverlapsRequest(context=self._ref, after_number=after_number, limit=PAGE)
         while True:
@@ -215,7 +215,7 @@ class StoredContext:
 
     async def versions(
         self, *, consistency: Consistency = Consistency.LINEARIZABLE, timeout_s: float | None = None
-    ) -> AsyncGenerator[Version, None]:
+    ) -> AsyncGenerator[Version]:
         """Iterate over the named versions, by name."""
         request = context_pb2.ListVersionsRequest(context=self._ref, limit=PAGE)
         while True:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from tallystick.contexts.changes import Change, Lagged
 from tallystick.contexts.limits import CALLBACK_ROUNDS, CHANGES_QUEUED
@@ -23,10 +23,7 @@ ChangeOrLagged: TypeAlias = Told
 """Plain name of `Told`."""
 
 
-T = TypeVar("T")
-
-
-def call_each(callbacks: Iterable[Callable[[T], object]], value: T, method: str) -> None:
+def call_each[T](callbacks: Iterable[Callable[[T], object]], value: T, method: str) -> None:
     """Call all callbacks. If one raises, log it: it must not stop the others, nor the replica.
 
     Args:
@@ -98,7 +95,7 @@ class Subscribers:
 
         return remove
 
-    async def iterate(self, queue: Queue) -> AsyncGenerator[Told, None]:
+    async def iterate(self, queue: Queue) -> AsyncGenerator[Told]:
         """Iterate over a queue; remove it at the end."""
         try:
             while True:

@@ -48,7 +48,7 @@ class Stream:
         before = cancellations()
         try:
             await self._open_call().write(request)
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError:
             raise_if_cancelled(before)
         except asyncio.CancelledError:
             self._calls.raise_if_closed(writes=False)

@@ -14,7 +14,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import pycrdt
 
@@ -25,12 +25,11 @@ from tallystick.errors import Corrupt, TallystickError
 SharedType: TypeAlias = "pycrdt.Map[object] | pycrdt.Array[object] | pycrdt.Text"
 """Types that a root can have."""
 
-RootT = TypeVar("RootT", "pycrdt.Map[object]", "pycrdt.Array[object]", pycrdt.Text)
 
 RESORT_FROM: Final = 1000
 """Number of keys in one change from which all are sorted again, which is faster than inserting each."""
 
-GroupOf: TypeAlias = Callable[[str], str | None]
+type GroupOf = Callable[[str], str | None]
 """Returns the task or element that a key belongs to, or None."""
 
 
@@ -126,7 +125,9 @@ class Document(pycrdt.Doc[SharedType]):
         return known[1]
 
 
-def peek_root(doc: pycrdt.Doc[SharedType], name: str, root: RootT) -> RootT:
+def peek_root[RootT: (pycrdt.Map[object], pycrdt.Array[object], pycrdt.Text)](
+    doc: pycrdt.Doc[SharedType], name: str, root: RootT
+) -> RootT:
     """Return the root as this type, without calling `on_typed`."""
     pycrdt.Doc.__setitem__(doc, name, root)
     return root

@@ -15,7 +15,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 import pycrdt
 
@@ -30,7 +30,7 @@ KEPT_PARTS: Final = 3 * UNDO_STEPS
 
 _PLAIN: Final = (type(None), bool, int, float, str, bytes, bytearray, list, dict)
 
-KeyValues: TypeAlias = "Mapping[str, object]"
+type KeyValues = Mapping[str, object]
 
 
 @dataclass(slots=True)

@@ -272,7 +272,7 @@ class WriterIdPool:
             return draw(self._calls.runtime.new_key, known)
         try:
             return await self._writers.take()
-        except (Unavailable, Undecided):
+        except Unavailable, Undecided:
             if is_needed:
                 raise
             return None
@@ -299,7 +299,7 @@ class WriterIdPool:
                 missing = SPARES - await self._store.spares()
                 await self._store.put_spares([await self._writers.take() for _ in range(missing)])
                 self.has_spares = True
-            except (Unavailable, Undecided, Corrupt):
+            except Unavailable, Undecided, Corrupt:
                 if state.error is not None:
                     return
                 await asyncio.sleep(wait_s(attempt, self._calls.runtime.rng))

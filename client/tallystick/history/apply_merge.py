@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick import ops
 from tallystick._model.json import pointer
@@ -45,7 +45,7 @@ class MergeResult:
     conflicts: tuple[MergeConflict, ...]
 
 
-FindSource: TypeAlias = Callable[[Snapshot], Awaitable[Source | None]]
+type FindSource = Callable[[Snapshot], Awaitable[Source | None]]
 """Returns the change to apply to a state, or None if there is nothing to change."""
 
 

@@ -75,7 +75,7 @@ class Branches:
         self._calls.session.saw(answer.revision)
         self._calls.versions.forget(name)
 
-    async def list(self, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[BranchInfo, None]:
+    async def list(self, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[BranchInfo]:
         """Yield the branches; see `Agent.branches`."""
         request = branch_pb2.ListBranchesRequest(agent=self._ref, limit=PAGE)
         while True:

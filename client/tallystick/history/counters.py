@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TypeAlias, TypeGuard
+from typing import TypeGuard
 
 from tallystick._model.json import JSON, PAYLOAD, decode, encode, split_pointer
 from tallystick._model.log import Operation, OperationKind
 from tallystick.history.merge import NOTHING, MissingType, Side
 
-Tokens: TypeAlias = tuple[str, ...]
-Number: TypeAlias = int | float
+type Tokens = tuple[str, ...]
+type Number = int | float
 
 
 class Increments:

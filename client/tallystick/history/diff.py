@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress, count
 from operator import is_not, ne
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import orjson
 
@@ -25,7 +25,7 @@ WORK_PER_ITEM: Final = 8
 LEAST_WORK: Final = 2_000
 """The search ends after this many comparisons for each item, plus this many. The lists are then compared by index."""
 
-_Gap: TypeAlias = tuple[range, range]
+type _Gap = tuple[range, range]
 """Indexes of adjacent items of the first list, and those of the items that take their place in the second."""
 
 
@@ -65,7 +65,7 @@ def same(one: JSON, other: JSON) -> bool:
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(same(value, other[key]) for key, value in one.items())
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(same, one, other))
+        return len(one) == len(other) and all(map(same, one, other, strict=False))
     return type(one) is type(other) and one == other
 
 
@@ -81,7 +81,7 @@ def digest(value: JSON) -> bytes:
 
 def _common_start(one: list[JSON], other: list[JSON]) -> int:
     """Return the number of equal items at the start of two lists. Shared objects are skipped without a Python loop."""
-    for index in compress(count(), map(is_not, one, other)):
+    for index in compress(count(), map(is_not, one, other, strict=False)):
         if not same(one[index], other[index]):
             return index
     return min(len(one), len(other))
@@ -147,7 +147,7 @@ def unmatched(old: Sequence[bytes], new: Sequence[bytes]) -> list[_Gap]:
         if old_start < old_end or new_start < new_end:
             gaps.append((range(old_start, old_end), range(new_start, new_end)))
         old_start, new_start = old_end + 1, new_end + 1
-    by_index = sum(map(ne, old, new)) + abs(len(old) - len(new))
+    by_index = sum(map(ne, old, new, strict=False)) + abs(len(old) - len(new))
     is_shorter = sum(max(len(removed), len(added)) for removed, added in gaps) < by_index
     return gaps if is_shorter else [(range(len(old)), range(len(new)))]
 

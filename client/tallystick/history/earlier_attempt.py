@@ -70,7 +70,7 @@ class KeyedWrite:
         )
 
     async def find_after(
-        self, read_log: Callable[[int], AsyncGenerator[DecidedMutation, None]], after_seq: int
+        self, read_log: Callable[[int], AsyncGenerator[DecidedMutation]], after_seq: int
     ) -> Appended | None:
         """Return the append of an earlier attempt among the mutations after a seq, or None."""
         while True:
@@ -80,7 +80,7 @@ class KeyedWrite:
             except Compacted as error:  # retention removed some of them: search the rest
                 after_seq = max(after_seq + 1, int(error.metadata["oldest_seq"]))
 
-    async def _find_in(self, log: AsyncGenerator[DecidedMutation, None]) -> Appended | None:
+    async def _find_in(self, log: AsyncGenerator[DecidedMutation]) -> Appended | None:
         last = None
         async for each in log:
             if each.mutation.id == self.id:

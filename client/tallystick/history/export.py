@@ -32,9 +32,7 @@ from tallystick.history.hash_chain import Chain, oldest_kept_state
 _STATUS_S: Final = 1.0
 
 
-async def export(
-    agent: Agent, *, sign: Sign | None = None, timeout_s: float | None = None
-) -> AsyncGenerator[bytes, None]:
+async def export(agent: Agent, *, sign: Sign | None = None, timeout_s: float | None = None) -> AsyncGenerator[bytes]:
     """Yield the lines of an export of the log, and verify its hash chain on the way.
 
     Example:
@@ -112,7 +110,7 @@ def _pieces(state: bytes) -> list[bytes]:
 
 async def _records(
     agent: Agent, base: ExportedBase | None, head_seq: int, timeout_s: float | None
-) -> AsyncGenerator[dict[str, JSON] | DecidedMutation, None]:
+) -> AsyncGenerator[dict[str, JSON] | DecidedMutation]:
     """Yield the head, the state at the base, the mutations up to a seq, and each checkpoint after its mutation."""
     yield _head(agent, base, head_seq)
     for piece in _pieces(base.state) if base is not None else ():

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 FORMAT: Final = "tallystick-export"
 VERSION: Final = 1
@@ -47,7 +47,7 @@ class Signature:
     signature: bytes
 
 
-Sign: TypeAlias = Callable[[bytes], Signature]
+type Sign = Callable[[bytes], Signature]
 """A function that signs a message with Ed25519."""
 
 

@@ -190,7 +190,7 @@ class ExportReader:
         text = self._text(record, name)
         try:
             value = base64.b64decode(text, validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             value = b""
         if base64.b64encode(value).decode() != text:
             raise self._bad(f"{name} is not base64")

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal
 
 from tallystick._model.json import JSONLike, check_text, decode, encode, key_text
 from tallystick._model.log import DecidedMutation, SeqRange, Snapshot
@@ -27,8 +27,6 @@ from tallystick.history.undo_stack import UndoStack, from_a_boundary, stacks, st
 if TYPE_CHECKING:
     from tallystick.history.branches import Branches
 
-
-MadeT = TypeVar("MadeT", bound="MergeResult | None")
 
 UNDO_WINDOW: Final = 1000
 """Number of mutations that are first searched for a change to undo."""
@@ -264,7 +262,7 @@ class History:
         writer = MergeWriter(self._agent, find_source, resolve, timeout_s)
         return await writer.apply(cause, seq, preview=False, write=write)
 
-    async def _once(
+    async def _once[MadeT: MergeResult | None](
         self,
         change: Callable[[KeyedWrite], Awaitable[MadeT]],
         key: str | None,

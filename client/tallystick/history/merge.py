@@ -152,7 +152,7 @@ class _Merger:
         return value
 
 
-_Hunk: TypeAlias = tuple[int, int, int, int]
+type _Hunk = tuple[int, int, int, int]
 """A difference: start and end in the base, then start and end in the side."""
 
 
@@ -235,8 +235,8 @@ def _is_open(side: Side) -> TypeGuard[dict[str, JSON]]:
     return isinstance(side, dict) and PAYLOAD not in side
 
 
-_Function: TypeAlias = "Callable[[MergeConflict], Side | Awaitable[Side]]"
-_Question: TypeAlias = tuple[str, bytes, bytes, bytes, bool]
+type _Function = Callable[[MergeConflict], Side | Awaitable[Side]]
+type _Question = tuple[str, bytes, bytes, bytes, bool]
 
 
 class Resolving:

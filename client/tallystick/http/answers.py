@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
-from typing import Final, TypeVar
+from typing import Final
 
 import orjson
 from starlette.responses import Response
@@ -12,8 +12,6 @@ from starlette.responses import Response
 from tallystick._model.json import dumps
 from tallystick._model.json_records import Record
 from tallystick.http import limits
-
-ItemT = TypeVar("ItemT")
 
 HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 
@@ -31,8 +29,8 @@ def answer(record: Record, *, status: int = 200, headers: Mapping[str, str] | No
     return Response(encoded(record), status, {**HEADERS, **(headers or {})}, "application/json")
 
 
-async def page(
-    listing: AsyncGenerator[ItemT, None],
+async def page[ItemT](
+    listing: AsyncGenerator[ItemT],
     limit: int,
     record_of: Callable[[ItemT], Record],
     cursor_of: Callable[[ItemT], object],

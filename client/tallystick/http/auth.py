@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -31,7 +31,7 @@ _ADMITTED: Final = "tallystick.admitted"
 _FACTS: Final = "tallystick.facts"
 _MISSING: Final = "tallystick.missing"
 
-Start: TypeAlias = Callable[[IfBusy], Awaitable[str]]
+type Start = Callable[[IfBusy], Awaitable[str]]
 
 
 class Auth:

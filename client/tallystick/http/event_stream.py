@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -20,7 +20,7 @@ MEDIA_TYPE: Final = "text/event-stream"
 END: Final = "end"
 """The id of a stream's last event. `EventSource` connects again after every end, and stops at the answer 204."""
 
-Put: TypeAlias = Callable[[bytes], Awaitable[None]]
+type Put = Callable[[bytes], Awaitable[None]]
 """Queues a frame. If it is cancelled, the frame is not sent."""
 
 STREAM_ROUTE: Final[dict[str, Any]] = {

@@ -6,10 +6,9 @@ Answers are the records of the command line's `--json`. They are described here,
 from __future__ import annotations
 
 from itertools import islice
-from typing import Annotated, Any, Literal, NotRequired
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
-from typing_extensions import TypedDict  # Pydantic needs this one before Python 3.12.
 
 from tallystick._model.json import dumps
 from tallystick.errors import Invalid, Reason

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from tallystick._rpc.retry import has_timed_out
 from tallystick.errors import Unavailable
 from tallystick.http import limits
-
-T = TypeVar("T")
 
 
 class ReadQueue:
@@ -20,7 +17,7 @@ class ReadQueue:
         self.answered = 0
         self._places = asyncio.Semaphore(limits.RUN_READS)
 
-    async def run(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, read: Callable[[], Awaitable[T]]) -> T:
         """Make a read in its turn. Repeat it if the node or this process may only have been too busy."""
         attempts = 0
         while True:

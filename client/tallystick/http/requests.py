@@ -90,7 +90,7 @@ def time_in(field: str, text: str | None) -> datetime | None:
         time = datetime.fromisoformat(_UNESCAPED_PLUS.sub(r"\1+", text.upper()))
         if time.tzinfo is not None and time.timestamp() >= 0:
             return time
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise Invalid(
         f"{field} must be a time after 1970 with its zone, as in 2030-01-31T09:00:00Z", metadata={"field": field}

@@ -198,7 +198,7 @@ async def list_questions(
     client, auth = (await admit(request, need)).client, auth_of(request)
     number_in(cursor.partition(" ")[0])
 
-    async def following() -> AsyncGenerator[Question, None]:
+    async def following() -> AsyncGenerator[Question]:
         found = [each async for each in client.questions(agent=agent, prefix=need.prefix)]
         for question in sorted(found, key=_cursor_of):
             if _cursor_of(question) > cursor and await auth.shows(request, question):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
@@ -23,7 +23,7 @@ from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore, has_status, status_numbers
 from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
 
-OnProgress: TypeAlias = Callable[[workflow_pb2.RunInfo, int], Awaitable[None]]
+type OnProgress = Callable[[workflow_pb2.RunInfo, int], Awaitable[None]]
 """Gets a run, and the seq up to which its output has been yielded."""
 
 
@@ -96,7 +96,7 @@ class Store:
         run = (await self._workflows.get(agent, run_id)).run
         return run, without_details(await self._workflows.load(run.arguments))
 
-    async def failures(self, run: workflow_pb2.RunInfo) -> AsyncGenerator[tuple[dict[str, Any], int], None]:
+    async def failures(self, run: workflow_pb2.RunInfo) -> AsyncGenerator[tuple[dict[str, Any], int]]:
         """Yield the failures of a run and of the descendants that are retried with it, each with the count so far.
 
         Raises:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick._rpc.retry import wait_s
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
-
-T = TypeVar("T")
 
 ATTEMPTS: Final = 100
 """An attempt fails only when another writer succeeds, so this many writers at once all succeed."""
@@ -20,7 +18,7 @@ _CHANGED: Final = (Reason.SEQ_CONFLICT, Reason.AGENT_NOT_FOUND, Reason.INVALID_O
 _RANDOM: Final = Random()
 
 
-async def read_and_write(name: str, attempt: Callable[[], Awaitable[T]]) -> T:
+async def read_and_write[T](name: str, attempt: Callable[[], Awaitable[T]]) -> T:
     """Return the result of the first attempt whose write is not refused because the agent has changed.
 
     Args:

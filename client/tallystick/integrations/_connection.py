@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias, TypeVar
+from typing import Any, Final, Self
 
 from tallystick._blocking.portal import Portal, unwrapped
 from tallystick._client import Client
@@ -29,12 +29,10 @@ from tallystick.integrations._store_mark import mark_prefix
 from tallystick.runs.current import CURRENT, IN_ADAPTER
 from tallystick.sync import SyncClient
 
-T = TypeVar("T")
-
-Store: TypeAlias = "str | Path | Sequence[str] | Client | SyncClient | None"
+type Store = str | Path | Sequence[str] | Client | SyncClient | None
 """A folder or addresses, as for `tallystick.connect`; or a client, for TLS and all other options."""
 
-Work: TypeAlias = Callable[[Client], Coroutine[object, None, T]]
+type Work[T] = Callable[[Client], Coroutine[object, None, T]]
 
 _BLOCKED: Final = (
     "a blocking call cannot use an asyncio client whose event loop is not running in another thread: "
@@ -53,7 +51,7 @@ class Done(Coroutine[Any, Any, None]):
     def __init__(self, rest: concurrent.futures.Future[None] | None = None) -> None:
         self._steps = self._wait(rest)
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         return self._steps
 
     def send(self, value: Any, /) -> Any:
@@ -69,7 +67,7 @@ class Done(Coroutine[Any, Any, None]):
         self._steps.close()
 
     @staticmethod
-    def _wait(rest: concurrent.futures.Future[None] | None) -> Generator[Any, Any, None]:
+    def _wait(rest: concurrent.futures.Future[None] | None) -> Generator[Any, Any]:
         if rest is not None:
             yield from asyncio.wrap_future(rest).__await__()
 
@@ -114,7 +112,7 @@ class Connection:
     def __deepcopy__(self, memo: object) -> Self:
         return self
 
-    async def call(self, work: Work[T]) -> T:
+    async def call[T](self, work: Work[T]) -> T:
         """Await `work(client)`, from any event loop."""
         loop, work = asyncio.get_running_loop(), _as_adapter(self._marking(work))
         if self._on_loop is not None and (self._loop is loop or self._take(loop)):
@@ -124,7 +122,7 @@ class Connection:
         client, home = self._running_elsewhere()
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(client), home))
 
-    def run(self, work: Work[T]) -> T:
+    def run[T](self, work: Work[T]) -> T:
         """Run `work(client)` and wait for its result, from any thread.
 
         Raises:
@@ -164,7 +162,7 @@ class Connection:
         self._thread().close(close_all)
         return Done(rest if self._loop is running_loop() else None)
 
-    def _marking(self, work: Work[T]) -> Work[T]:
+    def _marking[T](self, work: Work[T]) -> Work[T]:
         """Let the first work that succeeds mark the prefix. It does so afterwards, so that calls keep their order."""
 
         async def work_and_mark(client: Client) -> T:
@@ -260,7 +258,7 @@ def _close_soon(client: Client, loop: asyncio.AbstractEventLoop, portal: Portal 
             loop.call_soon_threadsafe(begin)
 
 
-def _as_adapter(work: Work[T]) -> Work[T]:
+def _as_adapter[T](work: Work[T]) -> Work[T]:
     async def marked(client: Client) -> T:
         outer = IN_ADAPTER.set(True)
         try:

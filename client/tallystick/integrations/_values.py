@@ -17,7 +17,7 @@ import base64
 import json
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick._model.json import JSON, PAYLOAD, PayloadRef, dumps
 from tallystick.errors import Invalid, Reason
@@ -26,8 +26,6 @@ from tallystick.runs.current import RUN_GUARD
 if TYPE_CHECKING:
     from tallystick._client import Client
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 INLINE_BYTES: Final = 64 * 1024
 """Larger values are stored as payloads."""
@@ -63,7 +61,7 @@ async def pack(client: Client, value: object, *, inline_bytes: int = INLINE_BYTE
     return stored if size_bytes <= inline_bytes else await _put(client, value)
 
 
-def redacted_for_run(messages: T) -> T:
+def redacted_for_run[T](messages: T) -> T:
     """Return messages without the secrets of the calling run, which the client of their store may not know."""
     guard = RUN_GUARD.get()
     return cast("T", guard.redaction.value(messages, keep_types=True)) if guard else messages
@@ -239,7 +237,7 @@ def _unescape(members: dict[str, Any]) -> object:
     return {key.removeprefix("$"): item for key, item in members.items()}
 
 
-async def transfer_each(transfer: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+async def transfer_each[T, R](transfer: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
     """Run a few transfers at a time. After a failure none is left running."""
     results: list[R] = []
     for start in range(0, len(items), _TRANSFERS):

@@ -12,7 +12,7 @@ import copy
 import logging
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Final, Self, TypeVar, cast
+from typing import Final, Self, cast
 
 from tallystick import ops
 from tallystick._client import Client
@@ -31,7 +31,6 @@ with requires("strands", {"strands-agents": ("1.60.0", "1.72.0")}):
 
 __all__ = ["TallystickStorage"]
 
-T = TypeVar("T")
 
 logger: Final = logging.getLogger(__name__)
 
@@ -113,7 +112,7 @@ class TallystickStorage(Connected):
         self._namespaced = _NAMESPACED
         return self
 
-    async def _call(self, action: str, key: str, work: Work[T]) -> T:
+    async def _call[T](self, action: str, key: str, work: Work[T]) -> T:
         try:
             # Strands makes an event loop for each blocking call, and a client on such a loop would outlive it.
             return await asyncio.to_thread(self._connection.run, work)

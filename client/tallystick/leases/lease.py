@@ -17,13 +17,13 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.calls import AnswerT, Calls
+from tallystick._rpc.calls import Answer, Calls
 from tallystick._rpc.environment import SystemEnvironment
 from tallystick._rpc.for_run import warn_if_suspended
 from tallystick._rpc.repeating import if_undecided
@@ -37,7 +37,6 @@ from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 if TYPE_CHECKING:
     from tallystick._folder.holders import HolderLocks
 
-T = TypeVar("T")
 
 DEFAULT_TTL_S: Final = 10.0
 DEFAULT_WAIT_S: Final = 30.0
@@ -452,7 +451,7 @@ class _AbandonedLease:
         return True
 
     @asynccontextmanager
-    async def watched(self) -> AsyncGenerator[None, None]:
+    async def watched(self) -> AsyncGenerator[None]:
         """Release the lease within the block as soon as its holder is dead."""
         watching = asyncio.create_task(self._watch())
         try:
@@ -526,11 +525,11 @@ class ClaimedLease(Lease):
         # The fence keeps it for good, so that code which outlives the run cannot write without a lease.
         fence.take(self, self._upkeep())
 
-    async def send(self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
+    async def send[T](self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
         """Send a write under this lease, as the agent's own writes are sent."""
         return await self._fence.send(request, send)
 
-    async def ended_by(self, request: Awaitable[AnswerT]) -> AnswerT:
+    async def ended_by[AnswerT: Answer](self, request: Awaitable[AnswerT]) -> AnswerT:
         """Return the answer to a request that releases the lease on the nodes."""
         try:
             answer = await request

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
-from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from tallystick.errors import Invalid, Refused, StaleOwner, Unavailable
 
@@ -17,9 +17,7 @@ NO_LEASE: Final = 0
 """The epoch of writes without a lease."""
 
 
-T = TypeVar("T")
-
-AcquireAgain: TypeAlias = Callable[[int], Awaitable[None]]
+type AcquireAgain = Callable[[int], Awaitable[None]]
 """Acquires the lease again after a write with this epoch was refused, or raises `StaleOwner`."""
 
 
@@ -203,7 +201,7 @@ class WriteEpoch:
         if self._upkeep.raise_epoch is not None:
             await self._upkeep.raise_epoch()
 
-    async def send(self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
+    async def send[T](self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
         """Send a write that has its epoch. After a refusal the lease is lost, or it is acquired again.
 
         Raises:
@@ -218,7 +216,7 @@ class WriteEpoch:
                 request.epoch = held.epoch
             return await self._send(request, send)
 
-    async def _send(self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
+    async def _send[T](self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
         try:
             return await self._counted(send)
         except StaleOwner:
@@ -229,12 +227,12 @@ class WriteEpoch:
         request.epoch = self.epoch
         return await self._counted(send)
 
-    async def _counted(self, send: Callable[[], Awaitable[T]]) -> T:
+    async def _counted[T](self, send: Callable[[], Awaitable[T]]) -> T:
         self.undecided_writes += 1
         self.sent_writes += 1
         try:
             answer = await send()
-        except (Refused, Unavailable):
+        except Refused, Unavailable:
             self.undecided_writes -= 1
             raise
         self.undecided_writes -= 1

@@ -49,7 +49,7 @@ class _Agent(AgentLike, Protocol):
     async def fork(
         self, branch: str, *, at: int, exist_ok: bool, idempotency_key: str, timeout_s: float | None
     ) -> Self: ...
-    def branches(self, *, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[BranchInfo, None]: ...
+    def branches(self, *, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[BranchInfo]: ...
 
 
 class LogClient:
@@ -166,7 +166,7 @@ class LogClient:
                     changes_state = changes_state or bool(each.operations)
                     if each.mutation.id in ids:
                         found[each.mutation.id] = seq
-            except (NotFound, Compacted):  # the agent was deleted with its log, or retention removed this part
+            except NotFound, Compacted:  # the agent was deleted with its log, or retention removed this part
                 return None
         return LogChanges(seq, revision, found, changes_state=changes_state) if revision is not None else None
 
@@ -262,7 +262,7 @@ class LogClient:
     async def _read_version(self, seq: int, timeout_s: float | None) -> Snapshot:
         return await self.agent.read(seq=seq, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
 
-    def _log(self, after_seq: int, timeout_s: float | None) -> AsyncGenerator[DecidedMutation, None]:
+    def _log(self, after_seq: int, timeout_s: float | None) -> AsyncGenerator[DecidedMutation]:
         return self.agent.log(after_seq=after_seq, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
 
     async def fork(self, branch: str, seq: int, timeout_s: float | None) -> LogClient:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
@@ -31,8 +31,6 @@ from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.reconciler import BRANCH, OnInterference, Reconciler
 from tallystick.outbox.storage import OutboxStorage
 from tallystick.outbox.stored_entries import StoredEntries
-
-T = TypeVar("T")
 
 DEFAULT_PATIENCE_S: Final = 2.0
 """How long an append waits for a majority before the agent goes offline."""

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Final, Literal, NamedTuple, Protocol
 
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import Mutation
@@ -50,15 +50,13 @@ from tallystick.outbox.entries import (
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.storage import OutboxStorage
 
-T = TypeVar("T")
-
 ATTEMPTS: Final = 8
 """Maximum number of attempts to rebase an entry while other clients append. Then it is refused."""
 
 BRANCH: Final = "branch:"
 """In the file, this and a name say to which branch a reconciliation appends."""
 
-OnInterference: TypeAlias = "Literal['branch', 'refuse', 'rebase'] | MergeResolver"
+type OnInterference = Literal["branch", "refuse", "rebase"] | MergeResolver
 """What to do with entries that no longer fit, since other clients wrote to the log.
 
 `"branch"` appends them to a new branch, `"refuse"` refuses them, and `"rebase"` rebases them and refuses conflicts. A
@@ -69,7 +67,7 @@ resolver rebases them and resolves conflicts: `"ours"` keeps the committed value
 class RunInThread(Protocol):
     """Runs functions that use the file on its thread."""
 
-    def __call__(self, work: Callable[[], T], /) -> Awaitable[T]:
+    def __call__[T](self, work: Callable[[], T], /) -> Awaitable[T]:
         """Run a function and return its result."""
 
 

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tallystick import ops
 from tallystick._model.json import JSON, decode, encode
@@ -26,8 +26,6 @@ from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.storage import OutboxStorage
 from tallystick.schemas.upcasters import BEFORE_SCHEMAS, UpcasterChain
 from tallystick.schemas.version_cache import has_no_state, newer
-
-T = TypeVar("T")
 
 KEPT_BYTES: Final = 64 * 1024
 """Size of committed entries above which the base is rewritten, unless the base is larger than they are."""
@@ -74,7 +72,7 @@ class StoredEntries:
         self._kept: dict[int, Entry] = {}  # refused entries of earlier reconciliations
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="tallystick-outbox")
 
-    def run(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run[T](self, work: Callable[[], T]) -> Awaitable[T]:
         """Run a function that uses the file on its thread."""
         if self.is_closed:
             raise Undecided("the outbox was closed during this call; its file has the unsent entries")

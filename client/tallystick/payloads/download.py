@@ -38,7 +38,7 @@ _ID_CHARS: Final = 16
 
 async def chunks(
     calls: Calls, namespace: str, payload_id: bytes, manifest: Sequence[Chunk], *, first: int, timeout_s: float | None
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the chunks of a manifest, beginning with number `first`.
 
     Args:
@@ -72,7 +72,7 @@ async def chunks(
 
 async def _read_from_node(
     calls: Calls, endpoint: Endpoint, request: payload_pb2.GetPayloadRequest, wanted: Sequence[Chunk]
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the chunks that one node sends.
 
     Raises:

@@ -88,7 +88,7 @@ class Payloads:
         async with aclosing(self._chunks(name, progress, timeout_s)) as chunks:
             return b"".join([data async for data in chunks])
 
-    def open(self, ref: PayloadRef | JSON, *, timeout_s: float | None = None) -> AsyncGenerator[bytes, None]:
+    def open(self, ref: PayloadRef | JSON, *, timeout_s: float | None = None) -> AsyncGenerator[bytes]:
         """Yield the bytes of a payload in order, in verified chunks of at most 256 KiB.
 
         Raises: as `get`.
@@ -142,7 +142,7 @@ class Payloads:
 
     def list(
         self, *, consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> AsyncGenerator[PayloadInfo, None]:
+    ) -> AsyncGenerator[PayloadInfo]:
         """Yield the payloads of the namespace, ordered by id. `timeout_s` limits the fetch of each page."""
         return self._list(consistency or self._consistency, timeout_s)
 
@@ -163,7 +163,7 @@ class Payloads:
 
     async def _chunks(
         self, name: PayloadRef, progress: OnPayloadProgress | None, timeout_s: float | None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         manifest = await self._manifest(name, timeout_s)
         reporter = Progress(progress, sum(chunk.size_bytes for chunk in manifest))
         stream = download.chunks(
@@ -191,7 +191,7 @@ class Payloads:
             lambda node: node.payloads.DescribePayload, request, consistency=consistency, timeout_s=timeout_s
         )
 
-    async def _list(self, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[PayloadInfo, None]:
+    async def _list(self, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[PayloadInfo]:
         after = b""
         while True:
             page = await self._page(after, PAGE, consistency, timeout_s)

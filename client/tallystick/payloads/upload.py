@@ -13,7 +13,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Calls
@@ -31,7 +31,7 @@ _REQUEST_BYTES: Final = 512 * 1024
 """Below the limit of the nodes, since concurrent requests share a connection, and each must finish within 3 s."""
 _REQUEST_CHUNKS: Final = 64
 
-Source: TypeAlias = "bytes | bytearray | memoryview | str | os.PathLike[str] | AsyncIterable[bytes] | Iterable[bytes]"
+type Source = bytes | bytearray | memoryview | str | os.PathLike[str] | AsyncIterable[bytes] | Iterable[bytes]
 """Bytes, the path of a file, or an iterable of bytes."""
 
 
@@ -184,7 +184,7 @@ def known_size_bytes(source: Source) -> int | None:
     return None
 
 
-async def read_pieces(source: Source) -> AsyncGenerator[bytes, None]:
+async def read_pieces(source: Source) -> AsyncGenerator[bytes]:
     """Yield the bytes in order. Files and blocking iterators are read on another thread.
 
     Raises:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._model import convert
 from tallystick._model.fields import Fields
@@ -66,7 +66,7 @@ class PayloadProgress:
     total_bytes: int | None
 
 
-OnPayloadProgress: TypeAlias = Callable[[PayloadProgress], "Awaitable[None] | None"]
+type OnPayloadProgress = Callable[[PayloadProgress], "Awaitable[None] | None"]
 """Called on the event loop with the progress of a transfer; may be a coroutine function."""
 
 

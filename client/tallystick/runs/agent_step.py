@@ -26,7 +26,7 @@ from tallystick.runs.step_function import StepFunction
 from tallystick.runs.step_values import Happened, Step, StepError, StepStatus
 from tallystick.runs.steps import BegunStep, StepChange, Steps, nodes_too_old
 
-Effect: TypeAlias = Callable[..., "JSONLike | Awaitable[JSONLike]"]
+type Effect = Callable[..., "JSONLike | Awaitable[JSONLike]"]
 """A function that runs the side effect and returns JSON. If it has a parameter `effect_key`, it gets the step's key."""
 
 Probe: TypeAlias = "Callable[[Step], Happened | Awaitable[Happened | None] | None]"
@@ -271,7 +271,7 @@ def _checked_call(name: str, effect: Effect, args: tuple[object, ...]) -> _Effec
         return _EffectCall(effect, args, step.takes_key)
     try:
         accepted = signature(effect)
-    except (TypeError, ValueError):  # a builtin without a signature
+    except TypeError, ValueError:  # a builtin without a signature
         return _EffectCall(effect, args, wants_key=False)
     wants_key = _EFFECT_KEY in accepted.parameters
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from itertools import pairwise
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -20,7 +20,7 @@ from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller
 from tallystick.runs.tool_questions import unshared_id, with_suffix
 
-WaitForAnswer: TypeAlias = Callable[[Call, Question, float | None], Awaitable[JSON]]
+type WaitForAnswer = Callable[[Call, Question, float | None], Awaitable[JSON]]
 """Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
 
 _ID_CHARS: Final = 10

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
@@ -24,8 +24,6 @@ from tallystick.runs.identity import CHILD, function_name, run_identity, without
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.notes import CHILD_BEGUN
 from tallystick.runs.scope import Scope, outside_runs
-
-T = TypeVar("T")
 
 
 class ChildCall:
@@ -121,7 +119,7 @@ class ChildCall:
                 return
         pitfalls.child_not_kept(function_name(self._function))
 
-    async def _store(self, write: Coroutine[object, None, T]) -> T | None:
+    async def _store[T](self, write: Coroutine[object, None, T]) -> T | None:
         try:
             return await self._at_parent(write)
         except StaleOwner:
@@ -129,7 +127,7 @@ class ChildCall:
                 raise
         return None
 
-    async def _at_parent(self, work: Coroutine[object, None, T]) -> T:
+    async def _at_parent[T](self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the caller's event loop, which is another one if the child has a client of its own."""
 
         async def outside() -> T:

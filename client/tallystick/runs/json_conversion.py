@@ -368,7 +368,7 @@ def _adapter(wanted: object) -> TypeAdapter[object] | None:
         if not getattr(adapter, "pydantic_complete", True):
             with suppress(ValidationError):
                 adapter.validate_python(None)  # tries once more to resolve the fields, and raises if it cannot
-    except (PydanticUserError, PydanticUndefinedAnnotation):  # an unknown class, or a field with an undefined type
+    except PydanticUserError, PydanticUndefinedAnnotation:  # an unknown class, or a field with an undefined type
         return None
     return adapter
 
@@ -449,7 +449,7 @@ class _FromJson:
             return _choice(args, value)
         if isinstance(kind, typing.NewType):
             return self.convert(kind.__supertype__, value)
-        if type(kind).__name__ == "TypeAliasType":  # `type X = ...`, since Python 3.12
+        if type(kind).__name__ == "TypeAliasType":  # `type X = ...`, or its twin in typing_extensions
             return self.convert(kind.__value__, value)
         if kind is Any or kind is object or not isinstance(kind, type):
             return value

@@ -18,7 +18,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, Literal, Protocol, cast
 
 from tallystick._model.json import JSON
 from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
@@ -46,10 +46,10 @@ _NOT_OURS: Final = frozenset({Reason.STEP_CONFLICT, Reason.STEP_NOT_FOUND, Reaso
 _READ_TOGETHER: Final = 200
 _FIRST_PAGE: Final = 20
 
-Effect: TypeAlias = "Callable[[str], Awaitable[JSON]]"
+type Effect = Callable[[str], Awaitable[JSON]]
 """The side effect of a step, with the parameter `effect_key`."""
 
-Change: TypeAlias = "Callable[[], Sequence[Operation] | None]"
+type Change = Callable[[], Sequence[Operation] | None]
 """Returns the operations on the state that belong to a step, after its effect; None if that did not run."""
 
 

@@ -99,7 +99,7 @@ def first_loss(given: Any, restored: Any) -> Loss | None:
         return None if given == restored else Loss(kind.__qualname__, kind.__qualname__)
     if len(both[0]) != len(both[1]):
         return Loss(kind.__qualname__, kind.__qualname__)
-    return next(filter(None, map(first_loss, *both)), None)
+    return next(filter(None, map(first_loss, *both, strict=False)), None)
 
 
 def first_lost_key(plain: object, restored: object) -> Loss | None:
@@ -109,7 +109,7 @@ def first_lost_key(plain: object, restored: object) -> Loss | None:
             return Loss("dict", "dict", lacks_keys=True)
         plain, restored = list(plain.values()), list(map(restored.get, plain))
     if isinstance(plain, list) and isinstance(restored, list):
-        return next(filter(None, map(first_lost_key, plain, restored)), None)
+        return next(filter(None, map(first_lost_key, plain, restored, strict=False)), None)
     return None
 
 

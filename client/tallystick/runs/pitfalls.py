@@ -206,7 +206,7 @@ def plain_fields(owner: Any) -> dict[str, str]:
             try:
                 encode(value)
                 digests[name] = digest_of(value)  # type: ignore[arg-type]  # `encode` has checked it
-            except (Invalid, TypeError, RuntimeError):  # It is not JSON, or another thread is changing it.
+            except Invalid, TypeError, RuntimeError:  # It is not JSON, or another thread is changing it.
                 continue
     return digests
 

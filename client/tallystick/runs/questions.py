@@ -364,12 +364,12 @@ class Questions:
         prefix: str = "",
         *,
         holds: bool = False,
-    ) -> AsyncGenerator[Question, None]:
+    ) -> AsyncGenerator[Question]:
         """Yield the questions without an answer, oldest first; with `limit`, only those that were stored first."""
         for question in await self._open(agent, timeout_s, limit, prefix, holds=holds):
             yield question
 
-    async def of_run(self, agent: str, run: str) -> AsyncGenerator[Question, None]:
+    async def of_run(self, agent: str, run: str) -> AsyncGenerator[Question]:
         """Yield the questions of a run that haven't ended, with or without answers."""
         async for name in self._names(agent, None):
             with suppress(NotFound):
@@ -378,7 +378,7 @@ class Questions:
 
     async def follow(
         self, agent: str | None, timeout_s: float | None, prefix: str = "", *, holds: bool = False
-    ) -> AsyncGenerator[Question, None]:
+    ) -> AsyncGenerator[Question]:
         """Yield the questions without an answer, and then each new one."""
         while True:
             revision = await current_revision(self._calls, self._namespace)
@@ -504,7 +504,7 @@ class Questions:
         name = question_log(agent, question_id)
         log = self._agent(name)
         state, read = await self._state(log, question_id)
-        if timeout_s == 0 and _ANSWER not in state:  # Before Python 3.11.3, a timeout fails in a cancelled task.
+        if timeout_s == 0 and _ANSWER not in state:
             raise TimeoutError
         async with asyncio.timeout(timeout_s if _ANSWER not in state else None):
             while _ANSWER not in state:
@@ -545,7 +545,7 @@ class Questions:
                     found.append(question)
         return sorted(found, key=lambda question: (question.asked_unix_ms, question.id))[:limit]
 
-    async def _names(self, agent: str | None, timeout_s: float | None, prefix: str = "") -> AsyncGenerator[str, None]:
+    async def _names(self, agent: str | None, timeout_s: float | None, prefix: str = "") -> AsyncGenerator[str]:
         listed = agent_pages(
             self._calls,
             self._namespace,
@@ -561,7 +561,7 @@ class Questions:
 
     async def _oldest_names(
         self, agent: str | None, timeout_s: float | None, limit: int, *, holds: bool
-    ) -> AsyncGenerator[str, None]:
+    ) -> AsyncGenerator[str]:
         """Yield the logs of the oldest open questions. The listing shows both: an open one has a single entry."""
         oldest: list[tuple[int, str, str]] = []
         listed = agent_pages(

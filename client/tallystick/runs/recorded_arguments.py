@@ -21,7 +21,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick._model.digests import DIGEST_CHARS
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, decode, encode
@@ -60,7 +60,7 @@ MATCH_CHARS: Final = 48
 SEARCHES: Final = 200
 """Maximum number of such searches for one text. What is left after them counts as new, except for a shared end."""
 
-Piece: TypeAlias = "str | list[int]"
+type Piece = str | list[int]
 """New text, or the start and the end of a part of the earlier one."""
 
 
@@ -212,7 +212,7 @@ class CallArguments:
                 chain.append(events[at]["difference"])
                 at = min(at - 1, events[at]["base"])
             text = (data or encode(first["arguments"])).decode()
-        except (Compacted, NotFound, KeyError):
+        except Compacted, NotFound, KeyError:
             return None
         left_bytes = len(text) - sum(len(encode(pieces)) for pieces in chain)
         for pieces in reversed(chain):

@@ -27,7 +27,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, cont
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
@@ -104,7 +104,7 @@ if TYPE_CHECKING:
     from tallystick.runs.limits.permits import Permits
     from tallystick.secrets.guard import Guard
 
-Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]"
+type Invoke = Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]
 """Calls the function of a step with the parameters that the run fills, and returns the result as JSON."""
 
 _OUTER_STEPS: Final = 24

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 from tallystick._frameworks import is_signal
 from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
@@ -32,10 +32,10 @@ LONGEST_CHOSEN_PAUSE_S: Final = 3600.0
 LONGEST_BACKOFF_S: Final = 365 * 86400.0
 """The longest pause that a `backoff` function can ask for. A longer one is cut to this, with a warning."""
 
-RetryOn: TypeAlias = "type[Exception] | Sequence[type[Exception]] | Callable[[Any], bool | float | None]"
+type RetryOn = type[Exception] | Sequence[type[Exception]] | Callable[[Any], bool | float | None]
 """The classes of the errors that are worth another attempt, or a function that decides it for an error."""
 
-Backoff: TypeAlias = "float | Callable[[int], float]"
+type Backoff = float | Callable[[int], float]
 """The first pause in seconds, or a function that returns the pause after the attempt with a given number."""
 
 _FINAL: Final = "tallystick_is_final"

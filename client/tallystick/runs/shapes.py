@@ -455,7 +455,7 @@ def _for_fields(restored: object, stored: JSON, shape: Shape) -> Shape:
         found = {name: by_key.get(_json_name(restored, name)) or by_key.get(name) for name in parts}
         return {"parts": {name: _for_fields(parts[name], *each) for name, each in found.items() if each}}
     items = [inner and _for_fields(parts.get(at), jsons.get(at), inner) for at, inner in enumerate(shape["items"])]
-    return shape if all(map(operator.is_, items, shape["items"])) else shape | {"items": items}
+    return shape if all(map(operator.is_, items, shape["items"], strict=False)) else shape | {"items": items}
 
 
 def _json_name(value: Any, name: str) -> str:

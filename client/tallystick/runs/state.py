@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress, count
 from operator import is_not, ne
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import orjson
 
@@ -43,7 +43,7 @@ _NUMBERS: Final = frozenset({bool, int, float})
 _NO_COMPARISON: Final = (TypeError, ValueError)
 """Raised for bytes in JSON text, and by objects such as arrays, whose `!=` gives no truth value."""
 
-_Path: TypeAlias = tuple[str | int, ...]
+type _Path = tuple[str | int, ...]
 
 WAITING_ENTRIES: Final = 1000
 """Maximum number of entries that are remembered behind a gap. With more, the state is read again."""
@@ -119,7 +119,7 @@ class _CopiedItems:
     has_numbers: bool
 
 
-SpareCopies: TypeAlias = dict[_Path, _CopiedItems]
+type SpareCopies = dict[_Path, _CopiedItems]
 """The copies that the last step of a run has left, by the path of their list or object."""
 
 
@@ -164,7 +164,9 @@ class _StateCopy:
     def _copy_items(self, stored: list[JSON], path: _Path, owner: int) -> list[JSON]:
         last = self._spare.get(path) or _CopiedItems([], [], has_numbers=False)
         self._saw_number = last.has_numbers
-        kept = next(compress(count(), map(is_not, stored, last.stored)), min(len(stored), len(last.stored)))
+        kept = next(
+            compress(count(), map(is_not, stored, last.stored, strict=False)), min(len(stored), len(last.stored))
+        )
         moved = dict(zip(map(id, last.stored[kept:]), last.copies[kept:], strict=True))
         copies = last.copies[:kept]
         copies += [moved.pop(id(item)) if id(item) in moved else self._new_copy(item) for item in stored[kept:]]
@@ -237,7 +239,7 @@ def _compared(items: list[Any], stored: list[JSON], *, has_numbers: bool) -> tup
 
 
 def _differing(one: Sequence[object], other: Sequence[object]) -> list[int]:
-    return [*compress(count(), map(ne, one, other))]
+    return [*compress(count(), map(ne, one, other, strict=False))]
 
 
 class KeptState:
@@ -295,7 +297,7 @@ class KeptState:
             try:
                 for each in self._waiting.pop(self.seq):
                     self._state = _with_operation(self._state, split_pointer(each.path), each)
-            except (LookupError, TypeError, ValueError):  # no difference has such an operation
+            except LookupError, TypeError, ValueError:  # no difference has such an operation
                 self.forget()
 
 

@@ -17,7 +17,7 @@ from tallystick.errors import Invalid, TallystickError
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
-from tallystick.runs.step_types import AfterOneT, AfterTwoT, AsyncStep, Decorator, FilledT, P, PlainStep, ResultT
+from tallystick.runs.step_types import AfterOne, AfterSeveral, AsyncStep, Decorator, FilledFirst, PlainStep
 
 if TYPE_CHECKING:
     from tallystick._model.limit import Limit
@@ -26,19 +26,19 @@ if TYPE_CHECKING:
 
 
 @overload
-def step(function: FilledT, /) -> FilledStep[FilledT]: ...
+def step[FilledT: FilledFirst](function: FilledT, /) -> FilledStep[FilledT]: ...
 @overload
-def step(function: AfterTwoT, /) -> FilledAfterTwo[AfterTwoT]: ...
+def step[AfterTwoT: AfterSeveral](function: AfterTwoT, /) -> FilledAfterTwo[AfterTwoT]: ...
 @overload
-def step(function: AfterOneT, /) -> FilledAfterOne[AfterOneT]: ...
+def step[AfterOneT: AfterOne](function: AfterOneT, /) -> FilledAfterOne[AfterOneT]: ...
 
 
 @overload
-def step(function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncStep[P, ResultT]: ...  # type: ignore[overload-overlap]
+def step[**P, ResultT](function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncStep[P, ResultT]: ...  # type: ignore[overload-overlap]
 
 
 @overload
-def step(function: Callable[P, ResultT], /) -> PlainStep[P, ResultT]: ...
+def step[**P, ResultT](function: Callable[P, ResultT], /) -> PlainStep[P, ResultT]: ...
 
 
 @overload

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
@@ -52,18 +52,8 @@ StepOperations: TypeAlias = _Operations | Callable[[JSON], _Operations | Awaitab
 REFUSED_CHANGE_BYTES: Final = 256 * 1024
 """Maximum size of a refused change that is stored with the result. Of a larger one, only the refusal is stored."""
 
-Migrate: TypeAlias = Callable[[Mutation, int | None, float | None], Awaitable[int | None]]
+type Migrate = Callable[[Mutation, int | None, float | None], Awaitable[int | None]]
 """Migrates the state for a mutation with an `expected_seq`, within `timeout_s`, and returns the new `expected_seq`."""
-
-AnswerT = TypeVar("AnswerT", step_pb2.BeginStepResponse, step_pb2.EndStepResponse, step_pb2.TurnResponse)
-RequestT = TypeVar(
-    "RequestT",
-    step_pb2.BeginStepRequest,
-    step_pb2.EndStepRequest,
-    step_pb2.CompleteStepRequest,
-    step_pb2.BeginTurnRequest,
-    step_pb2.EndTurnRequest,
-)
 
 
 @reads_older_pickles
@@ -232,7 +222,7 @@ class Steps:
         results: bool = False,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Step, None]:
+    ) -> AsyncGenerator[Step]:
         """Yield all steps that were started, ordered by name. `timeout_s` limits the fetch of each page.
 
         Args:
@@ -321,7 +311,7 @@ class Steps:
 
     async def _list(
         self, prefix: str, with_results: bool, consistency: Consistency, timeout_s: float | None
-    ) -> AsyncGenerator[Step, None]:
+    ) -> AsyncGenerator[Step]:
         limit = PREFIX_PAGE if prefix else PAGE
         pages = self._pages(consistency, timeout_s, with_results=with_results, prefix=prefix, limit=limit)
         async with aclosing(pages):
@@ -340,7 +330,7 @@ class Steps:
         results_only: bool = False,
         prefix: str = "",
         limit: int = PAGE,
-    ) -> AsyncGenerator[step_pb2.ListStepsResponse, None]:
+    ) -> AsyncGenerator[step_pb2.ListStepsResponse]:
         """Yield pages of steps by name, from the first with this prefix on. Names without it may follow."""
         check_text(prefix=prefix)
         request = step_pb2.ListStepsRequest(
@@ -445,7 +435,16 @@ class StepRequests:
         finally:
             _EXTRAS.set(outer)  # A token would be refused if the garbage collector closes the coroutine.
 
-    async def write(
+    async def write[
+        RequestT: (
+            step_pb2.BeginStepRequest,
+            step_pb2.EndStepRequest,
+            step_pb2.CompleteStepRequest,
+            step_pb2.BeginTurnRequest,
+            step_pb2.EndTurnRequest,
+        ),
+        AnswerT: (step_pb2.BeginStepResponse, step_pb2.EndStepResponse, step_pb2.TurnResponse),
+    ](
         self,
         method: Method[RequestT, AnswerT],
         request: RequestT,

@@ -267,7 +267,7 @@ def unfreeze(error: BaseException) -> None:
     """Let an error such as a frozen dataclass take a traceback, which `contextlib` assigns on the error's way out."""
     try:
         error.__traceback__ = error.__traceback__
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         with suppress(TypeError):
             object.__setattr__(error, "__class__", twin(type(error), __setattr__=BaseException.__setattr__))
 
@@ -598,7 +598,7 @@ def _is_json(value: Any) -> bool:
         text = encode(value)
         if len(text) > VALUE_BYTES or decode(text) != value:
             return False
-    except (Invalid, ValueError):
+    except Invalid, ValueError:
         return False
     return _is_plain(value, _VALUE_DEPTH)
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakSet
 
 from tallystick._inspection.stacks import callers
@@ -21,9 +21,6 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT
-
-P = ParamSpec("P")
-ResultT = TypeVar("ResultT")
 
 _REMEDY: Final = "Use `agent.executor()` as the pool, or `asyncio.to_thread` in async code"
 
@@ -51,7 +48,7 @@ class AwaitedThread:
         """Return the one that this thread is running."""
         return getattr(cls._running, "value", None)
 
-    def run(self, function: Callable[..., ResultT], *args: object) -> ResultT:
+    def run[ResultT](self, function: Callable[..., ResultT], *args: object) -> ResultT:
         """Call the function. No context variable would reach it, since `asyncio.to_thread` has copied the context."""
         self._running.value, self.is_running = self, True
         try:
@@ -115,7 +112,7 @@ class ThreadCancels:
         self.error = error
         self._taken.add(task)
 
-    def run(self, parent: PoolTask | None, function: Callable[[], ResultT]) -> ResultT:
+    def run[ResultT](self, parent: PoolTask | None, function: Callable[[], ResultT]) -> ResultT:
         """Call the function of a task. Its cancel must not get lost in a future that nobody looks at."""
         try:
             return function()
@@ -125,7 +122,7 @@ class ThreadCancels:
                 self.on_passed()
             raise
 
-    def result(self, result: Callable[..., ResultT], timeout: float | None = None) -> ResultT:
+    def result[ResultT](self, result: Callable[..., ResultT], timeout: float | None = None) -> ResultT:
         """Return the result of a future. Code that gets the cancel here doesn't get it again in its cleanup."""
         try:
             return result(timeout)
@@ -177,7 +174,7 @@ class RunExecutor(ThreadPoolExecutor):
         if sys.exception() is None:
             scope.run.cancels.raise_if_passed()
 
-    def submit(self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
+    def submit[**P, ResultT](self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
         """Call a function in the pool, within the caller's run and step."""
         context, parent, scope = copy_context(), POOL_TASK.get(), CURRENT.get()
         cancels = ThreadCancels() if scope is None else scope.run.cancels
@@ -218,7 +215,7 @@ class RunExecutor(ThreadPoolExecutor):
                     scope.run.loop.call_soon_threadsafe(add_job, scope.inside, future)
         return future
 
-    def _result(
+    def _result[ResultT](
         self, task: PoolTask, is_done: Callable[[], bool], result: Callable[..., ResultT], timeout: float | None = None
     ) -> ResultT:
         if timeout is None and not is_done() and _would_block_steps(self._unfinished, task):

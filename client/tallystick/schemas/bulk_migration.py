@@ -115,7 +115,7 @@ class BulkMigration:
                 raise errors.exceptions[0] from None
         return self._count.report()
 
-    async def _work(self, logs: AsyncGenerator[_Log, None]) -> None:
+    async def _work(self, logs: AsyncGenerator[_Log]) -> None:
         while True:
             async with self._listing:  # one task fetches a page while the others wait for it
                 found = await anext(logs, None)
@@ -144,7 +144,7 @@ class BulkMigration:
         except Exception as error:  # noqa: BLE001 - an upcaster raised it, about this one state
             return error
 
-    async def _logs(self) -> AsyncGenerator[_Log, None]:
+    async def _logs(self) -> AsyncGenerator[_Log]:
         consistency = Consistency.LINEARIZABLE
         request = state_pb2.ListAgentsRequest(namespace=self._namespace, prefix=self._chain.subject.name, limit=_PAGE)
         while True:
@@ -163,7 +163,7 @@ class BulkMigration:
                 return
             request.after = page.agents[-1].agent.agent
 
-    async def _branches(self, agent: common_pb2.AgentRef) -> AsyncGenerator[_Log, None]:
+    async def _branches(self, agent: common_pb2.AgentRef) -> AsyncGenerator[_Log]:
         branches = Branches(self._calls, agent, self._actor)
         try:
             async for branch in branches.list(Consistency.LINEARIZABLE, self._timeout_s):

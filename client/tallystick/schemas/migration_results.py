@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 FAILURES: Final = 1000
 """Maximum number of failures in a report; further ones are only counted."""
@@ -67,4 +67,4 @@ class MigrationReport:
         return not self.failed
 
 
-OnProgress: TypeAlias = Callable[[MigrationReport], object]
+type OnProgress = Callable[[MigrationReport], object]

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast, runtime_checkable
+from typing import Any, Final, Protocol, Self, cast, runtime_checkable
 
 from tallystick._model.binary import START_UTF8
 from tallystick._model.json import JSON, JSONLike, decode, encode, pointer
@@ -39,11 +39,8 @@ class ModelInstance(Protocol):
         """Return its fields."""
 
 
-ModelT = TypeVar("ModelT", bound=Model)
-
-
 @dataclass(frozen=True, slots=True)
-class TypedSnapshot(Generic[ModelT]):
+class TypedSnapshot[ModelT: Model]:
     """An agent's state as a model, with its snapshot."""
 
     state: ModelT
@@ -83,7 +80,7 @@ def as_state(value: JSONLike | ModelInstance) -> JSONLike:
     return value
 
 
-def as_model(model: type[ModelT], state: JSON, version: int) -> ModelT:
+def as_model[ModelT: Model](model: type[ModelT], state: JSON, version: int) -> ModelT:
     """Convert a state to a model. `version` is the schema version of the state.
 
     Raises:
@@ -100,7 +97,7 @@ def as_model(model: type[ModelT], state: JSON, version: int) -> ModelT:
         ) from error
 
 
-def read_model(model: type[ModelT], state: JSON) -> ModelT:
+def read_model[ModelT: Model](model: type[ModelT], state: JSON) -> ModelT:
     """Convert a state to a model, also to a strict one, which takes a time or a tuple only from JSON text.
 
     Raises:

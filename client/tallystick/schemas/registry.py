@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency, DecidedMutation, Revision
@@ -33,10 +33,10 @@ PAGE: Final = 200
 _NEVER_NEXT: Final = (1 << 31) - 1
 """The highest version that nodes accept in a request. No subject reaches it."""
 
-AnySchema: TypeAlias = Mapping[str, JSONLike] | type[Model]
+type AnySchema = Mapping[str, JSONLike] | type[Model]
 """A JSON Schema (2020-12), or a Pydantic model."""
 
-AnyCompatibility: TypeAlias = Compatibility | Literal["backward", "none"]
+type AnyCompatibility = Compatibility | Literal["backward", "none"]
 
 
 class Schemas:
@@ -184,7 +184,7 @@ class Schemas:
         *,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Schema, None]:
+    ) -> AsyncGenerator[Schema]:
         """Yield all versions of all schemas, or of one subject, without documents.
 
         Those of events are ordered by kind, those of states by prefix. `timeout_s` limits the fetch of each page.
@@ -316,7 +316,7 @@ class Schemas:
 
     async def _list(
         self, subject: Subject | None, consistency: Consistency, timeout_s: float | None
-    ) -> AsyncGenerator[Schema, None]:
+    ) -> AsyncGenerator[Schema]:
         request = schema_pb2.ListSchemasRequest(namespace=self._namespace, limit=PAGE)
         if subject is not None:
             request.subject.CopyFrom(subject_message(subject))

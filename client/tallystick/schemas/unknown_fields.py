@@ -11,7 +11,7 @@ of the model would delete them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._model.json import JSON, decode, encode
 from tallystick.errors import Invalid
@@ -21,7 +21,7 @@ from tallystick.schemas.pydantic_models import Model, read_model
 COMPARED_PAIRS: Final = 20_000
 """Maximum number of pairs of changed list items that are compared to find out which belong together."""
 
-_Dump: TypeAlias = Callable[..., JSON]
+type _Dump = Callable[..., JSON]
 
 
 def keep_unknown_fields(stored: JSON, saved: JSON, models: Iterable[type[Model]]) -> JSON:
@@ -58,7 +58,7 @@ def _views(model: type[Model], state: JSON) -> list[JSON]:
         read = read_model(model, state)
         dump: _Dump | None = getattr(read, "model_dump", None)
         return [decode(encode(dump(mode="json", by_alias=by_alias))) for by_alias in (False, True)] if dump else []
-    except (ValueError, TypeError, Invalid):
+    except ValueError, TypeError, Invalid:
         return []
 
 
@@ -71,7 +71,7 @@ def _lacks_fields(stored: JSON, saved: JSON) -> bool:
     if isinstance(stored, dict) and isinstance(saved, dict):
         return any(key not in saved or _lacks_fields(value, saved[key]) for key, value in stored.items())
     if isinstance(stored, list) and isinstance(saved, list):
-        return len(stored) > len(saved) or any(map(_lacks_fields, stored, saved))
+        return len(stored) > len(saved) or any(map(_lacks_fields, stored, saved, strict=False))
     return False
 
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.schemas import Subject
 from tallystick.errors import Invalid
 
-Upcast: TypeAlias = Callable[..., JSONLike]
+type Upcast = Callable[..., JSONLike]
 """A function that gets a copy of a value and returns it in the next version."""
 
 BEFORE_SCHEMAS: Final = 0

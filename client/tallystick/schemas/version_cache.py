@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from tallystick._model.json import JSON
 from tallystick._model.log import STATE, Mutation, Snapshot
@@ -25,9 +25,8 @@ SEEN: Final = 10_000
 MODELS: Final = 4
 """Maximum number of models that are remembered for each log: those with which it was read last."""
 
-T = TypeVar("T")
 
-LogName: TypeAlias = tuple[str, str]
+type LogName = tuple[str, str]
 """An agent's name and a branch."""
 
 
@@ -145,7 +144,7 @@ def newer(chain: UpcasterChain, stored: int) -> Conflict:
     )
 
 
-def _remember(seen: dict[LogName, T], log: LogName, value: T) -> None:
+def _remember[T](seen: dict[LogName, T], log: LogName, value: T) -> None:
     seen.pop(log, None)
     seen[log] = value
     if len(seen) > SEEN:

@@ -32,7 +32,6 @@ from tallystick.secrets.references import (
 )
 
 _PEM_LABEL: Final = r"[A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
-# Repeated groups are atomic, not possessive, because Python before 3.11.5 matches the possessive form wrongly.
 _PEM_BODY: Final = r"(?>(?:[A-Za-z0-9+/=:,.\s]++|\\++[nrt/]|-(?!----))*)"  # ends at the next header, if not before
 _PEM_LINES: Final = r"(?>(?:(?>(?:\s|\\++[nr])*)[A-Za-z0-9+/=]{16,}+)+)"  # of a key whose end was cut off
 _KINDS: Final = {

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._encryption.key_services import (
     VAULT_PATH,
@@ -40,7 +40,7 @@ from tallystick._rpc.token import TokenLike
 from tallystick.errors import Denied, Invalid, NotFound, Reason, TallystickError, Unavailable
 from tallystick.secrets.limits import SUBJECT_CACHE_S, SUBJECT_CHARS, SUBJECT_KEYS
 
-Record: TypeAlias = Mapping[str, object]
+type Record = Mapping[str, object]
 
 KEY_ID: Final = re.compile(r"[0-9a-f]{32}")
 _HEX_256: Final = re.compile(r"[0-9a-f]{64}")
@@ -280,7 +280,7 @@ def _load(path: Path) -> Record | None:
             record = json.loads(file.read(_RECORD_BYTES))
     except FileNotFoundError:
         return None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return record if isinstance(record, dict) else {}
 

@@ -131,7 +131,7 @@ class Team:
 
     def checkpoints(
         self, *, consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> AsyncGenerator[TeamCheckpoint, None]:
+    ) -> AsyncGenerator[TeamCheckpoint]:
         """Yield the namespace's checkpoints, oldest first, without their agents. `timeout_s` limits each page."""
         return self._checkpoints(consistency or self._consistency, timeout_s)
 
@@ -175,7 +175,7 @@ class Team:
         changed_only: bool = False,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[TeamState, None]:
+    ) -> AsyncGenerator[TeamState]:
         """Yield the agents of a checkpoint, each with its state there.
 
         The states are returned as they are stored, without upcasting.
@@ -251,7 +251,7 @@ class Team:
 
     async def _log(
         self, ref: common_pb2.AgentRef, timeout_s: float | None, after_seq: int
-    ) -> AsyncGenerator[DecidedMutation, None]:
+    ) -> AsyncGenerator[DecidedMutation]:
         options = self._calls.session.read_options(Consistency.LINEARIZABLE)
         request = state_pb2.ListMutationsRequest(agent=ref, after_seq=after_seq, limit=_PAGE, options=options)
         while True:
@@ -383,9 +383,7 @@ class Team:
             schemas.check_compatible(member.agent, await migrator.version_at(member.seq, timeout_s), present)
         return state
 
-    async def _checkpoints(
-        self, consistency: Consistency, timeout_s: float | None
-    ) -> AsyncGenerator[TeamCheckpoint, None]:
+    async def _checkpoints(self, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[TeamCheckpoint]:
         request = team_pb2.ListTeamCheckpointsRequest(namespace=self._namespace, limit=_PAGE)
         while True:
             request.options.CopyFrom(self._calls.session.read_options(consistency))
@@ -400,7 +398,7 @@ class Team:
 
     async def _states(
         self, name: str, changed_only: bool, consistency: Consistency, timeout_s: float | None
-    ) -> AsyncGenerator[TeamState, None]:
+    ) -> AsyncGenerator[TeamState]:
         check_text(checkpoint=name)
         request = team_pb2.ReadTeamRequest(namespace=self._namespace, name=name, changed_only=changed_only, limit=_PAGE)
         while True:

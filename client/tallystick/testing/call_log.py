@@ -85,7 +85,7 @@ class CallLog:
         now_s = self._clock()
         rows = [_row(group, zero_s, now_s) for group in groups]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
         return [f"({left_out} other calls are left out)", *lines] if left_out else lines
 
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tallystick._inspection.stacks import last_line_outside
 from tallystick.testing.fault import Fault
@@ -19,8 +19,7 @@ from tallystick.testing.nemesis import in_order
 from tallystick.testing.shrink import shrink
 from tallystick.testing.sim_cluster import SimCluster
 
-T = TypeVar("T")
-Scenario = Callable[[SimCluster], Awaitable[T]]
+type Scenario[T] = Callable[[SimCluster], Awaitable[T]]
 
 WITHIN_S: Final = 600.0
 """Default limit of one run, in virtual seconds."""
@@ -49,7 +48,7 @@ class FailureFound(AssertionError):
         self.faults = list(faults)
 
 
-def replay(
+def replay[T](
     scenario: Scenario[T],
     faults: Iterable[Fault],
     *,

@@ -8,14 +8,14 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn, TypeAlias, overload
+from typing import Any, Final, NoReturn, overload
 
 from tallystick._blocking.portal import unwrapped
 from tallystick._client import Client
 from tallystick._model import convert
 from tallystick._model.log import Mutation
 from tallystick._model.names import PAUSES
-from tallystick._rpc.calls import AnswerT, Method, RequestT
+from tallystick._rpc.calls import Answer, Method
 from tallystick._rpc.retry import Failure, Retry
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import (
@@ -42,7 +42,7 @@ _INJECTED_KEPT: Final = 10_000
 _NEVER: Final = frozenset({"RenewLeases", "Status"})
 _MARK: Final = "(injected by flaky)"
 
-_Cause: TypeAlias = Callable[[ClientCalls], AbstractAsyncContextManager[bool]]
+type _Cause = Callable[[ClientCalls], AbstractAsyncContextManager[bool]]
 """Returns a block in which the store refuses the request. Its value is False if the second writer was refused."""
 
 _OTHER_WRITER: Final = "flaky"
@@ -201,7 +201,7 @@ class _FlakyCalls(ClientCalls):
         """As `Calls.use_loop`, for both clients."""
         self._real.use_loop()
 
-    async def _unary(
+    async def _unary[RequestT, AnswerT: Answer](
         self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry, **options: Any
     ) -> AnswerT:
         self.check_open()
@@ -228,7 +228,7 @@ class _FlakyCalls(ClientCalls):
             self._give_up(request, retry, Undecided(f"no answer in time {_MARK}"), applied=applied)
         return await (send() if error is None else self._refused(request, send, error, causes[error]))
 
-    async def _refused(
+    async def _refused[AnswerT: Answer](
         self, request: object, send: Callable[[], Awaitable[AnswerT]], error: type[TallystickError], cause: _Cause
     ) -> AnswerT:
         """Send a request after another writer has given the store a reason to refuse it."""

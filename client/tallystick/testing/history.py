@@ -17,7 +17,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, TypeAlias, cast, get_args, overload
 
-JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | int | float | bool | None"
+type JSON = dict[str, JSON] | list[JSON] | str | int | float | bool | None
 Kind: TypeAlias = Literal["read", "write", "cas", "increment", "append"]
 Outcome: TypeAlias = Literal["ok", "failed", "undecided"]
 Consistency: TypeAlias = Literal["linearizable", "session", "local"]

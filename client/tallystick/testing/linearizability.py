@@ -11,14 +11,12 @@ key is checked separately, since linearizability is a property of each object (H
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from tallystick.testing.history import Operation
 from tallystick.testing.models import Model, freeze
 from tallystick.testing.order_search import NoOrder, Step, Unfinished, search
 from tallystick.testing.report import Budget, Report, Violation, make_report, steps
-
-S = TypeVar("S", bound=Hashable)
 
 DEFAULT_STEPS: Final = 2_000_000
 """Steps of a check without a budget: about ten seconds, and some hundred MB."""
@@ -30,7 +28,9 @@ SHOWN: Final = 20
 """Maximum number of operations in the report of a violation."""
 
 
-def check_linearizability(history: Iterable[Operation], model: Model[S], *, budget: Budget | None = None) -> Report:
+def check_linearizability[S: Hashable](
+    history: Iterable[Operation], model: Model[S], *, budget: Budget | None = None
+) -> Report:
     """Check a history, key by key.
 
     Args:
@@ -62,14 +62,14 @@ def by_key(history: Iterable[Operation]) -> dict[str, list[Operation]]:
     return keys
 
 
-def to_search_step(op: Operation, model: Model[S], began: float, ended: float | None) -> Step[S]:
+def to_search_step[S: Hashable](op: Operation, model: Model[S], began: float, ended: float | None) -> Step[S]:
     """Return the operation as a step of a search. Without an end it is optional."""
     undecided = op.outcome == "undecided"
     label = (op.kind, freeze(op.argument)) if undecided else None
     return Step(model.effect_of(op), began, ended, reads_only=not op.changes, label=label)
 
 
-def _violations(
+def _violations[S: Hashable](
     keys: dict[str, list[Operation]], model: Model[S], may_continue: Budget, unfinished: list[str]
 ) -> Iterator[Violation]:
     left = list(keys)
@@ -95,7 +95,7 @@ def _end(op: Operation) -> float | None:
     return op.returned_s if op.outcome == "ok" else None
 
 
-def _violation(operations: list[Operation], stuck: NoOrder[S], model: Model[S]) -> Violation:
+def _violation[S: Hashable](operations: list[Operation], stuck: NoOrder[S], model: Model[S]) -> Violation:
     culprit = operations[stuck.step]
     window = _smallest_window(operations, culprit, stuck.states, model)
     answered = [op for op in window if op.outcome == "ok"]
@@ -110,7 +110,7 @@ def _violation(operations: list[Operation], stuck: NoOrder[S], model: Model[S]) 
     return Violation("linearizability", "\n".join(lines), tuple(shown))
 
 
-def _smallest_window(
+def _smallest_window[S: Hashable](
     operations: list[Operation], culprit: Operation, states: tuple[S, ...], model: Model[S]
 ) -> list[Operation]:
     """Return the operations of the shortest period before the end of `culprit` that is impossible from all states.
@@ -136,7 +136,7 @@ def _smallest_window(
     return [op for op in known if _is_in(op, starts[far])]
 
 
-def _window(known: list[Operation], start_s: float, end_s: float, model: Model[S]) -> list[Step[S]]:
+def _window[S: Hashable](known: list[Operation], start_s: float, end_s: float, model: Model[S]) -> list[Step[S]]:
     """Return the steps of a period. Operations that also ran outside it are optional."""
     window = []
     for op in known:

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from itertools import product
 from types import TracebackType
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 CLIENTS: Final = "clients"
 """Name of all clients without a place, as an end of links."""
@@ -31,7 +31,7 @@ class End(NamedTuple):
 UNNAMED: Final = End(CLIENTS, "")
 """Clients without a name or a place, and all that connect to `cluster.endpoints` by themselves."""
 
-Way: TypeAlias = tuple[End, End]
+type Way = tuple[End, End]
 """Source and target."""
 
 

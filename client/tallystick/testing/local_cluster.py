@@ -656,6 +656,6 @@ def _report_lines(log: str, zero_unix_s: float) -> list[str]:
             fields = "".join(f" {name}={value}" for name, value in record.items() if name not in _HIDDEN_LOG_FIELDS)
             lines.append(f"{at_s:9.3f} s  {record['level']:7} {record['message']}{fields}")
             records += 1
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             lines.append(line)
     return lines[::-1]

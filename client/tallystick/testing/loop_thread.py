@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from typing import TypeVar
 
 from tallystick._blocking.portal import Portal
 from tallystick.errors import Reason, Unavailable
-
-T = TypeVar("T")
 
 
 class LoopThread:
@@ -26,11 +23,11 @@ class LoopThread:
         """Whether the thread has started, and is not closed."""
         return self._portal is not None and not self._is_closed
 
-    async def run(self, coroutine: Coroutine[object, None, T]) -> T:
+    async def run[T](self, coroutine: Coroutine[object, None, T]) -> T:
         """Return the result of a coroutine, without blocking the caller's event loop."""
         return await asyncio.wrap_future(self._started(coroutine).submit(coroutine))
 
-    def wait(self, coroutine: Coroutine[object, None, T]) -> T:
+    def wait[T](self, coroutine: Coroutine[object, None, T]) -> T:
         """Block until a coroutine has ended, and return its result."""
         return self._started(coroutine).run(coroutine)
 

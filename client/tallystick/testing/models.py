@@ -11,13 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 from tallystick.testing.history import JSON, Operation
 
-S = TypeVar("S", bound=Hashable)
-Effect: TypeAlias = Callable[[S], S | None]
-Frozen: TypeAlias = str | int | float | tuple[Hashable, ...]
+type Effect[S: Hashable] = Callable[[S], S | None]
+type Frozen = str | int | float | tuple[Hashable, ...]
 
 OTHER_WRITES: Final = "other writes"
 """In `agent_log`, the argument of a write after which the log may grow without recorded appends."""
@@ -34,7 +33,7 @@ class LogEnd(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Model(Generic[S]):
+class Model[S: Hashable]:
     """Model of a kind of value.
 
     Attributes:
@@ -191,7 +190,7 @@ def _list_effect(operation: Operation) -> Effect[tuple[Frozen, ...]]:
     return lambda state: (*state, element) if len(state) + 1 == length else None
 
 
-def _reads(result: Hashable) -> Effect[S]:
+def _reads[S: Hashable](result: Hashable) -> Effect[S]:
     return lambda state: state if state == result else None
 
 

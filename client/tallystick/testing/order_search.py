@@ -19,16 +19,14 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from tallystick.testing.models import Effect
 from tallystick.testing.report import Budget
 
-S = TypeVar("S", bound=Hashable)
-
 
 @dataclass(frozen=True, slots=True)
-class Step(Generic[S]):
+class Step[S: Hashable]:
     """A step to be ordered.
 
     Attributes:
@@ -52,7 +50,7 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True)
-class NoOrder(Generic[S]):
+class NoOrder[S: Hashable]:
     """Result of a search: there is no order of all steps up to the end of `step`, an index of the searched steps.
 
     `states` are the states that some order of some steps leads to.
@@ -67,7 +65,7 @@ class Unfinished:
     """Result of a search: the budget ran out."""
 
 
-class _Place(NamedTuple, Generic[S]):
+class _Place[S: Hashable](NamedTuple):
     """A configuration of the search. The first three fields determine the order of the search; `number` is unique.
 
     `stuck`: its required steps were tried, and optional ones are next.
@@ -83,12 +81,12 @@ class _Place(NamedTuple, Generic[S]):
     state: S
 
 
-def search(steps: Sequence[Step[S]], initial: S, may_continue: Budget) -> Found | NoOrder[S] | Unfinished:
+def search[S: Hashable](steps: Sequence[Step[S]], initial: S, may_continue: Budget) -> Found | NoOrder[S] | Unfinished:
     """Search for an order of the steps. The budget is checked at each configuration."""
     return _Search(steps, initial).run(may_continue)
 
 
-class _Search(Generic[S]):
+class _Search[S: Hashable]:
     def __init__(self, steps: Sequence[Step[S]], initial: S) -> None:
         self.indexes = [index for index, step in enumerate(steps) if step.ended is not None]
         self.indexes.sort(key=lambda index: steps[index].began)
@@ -177,7 +175,7 @@ class _Search(Generic[S]):
         return True
 
 
-def _earlier_twins(optional: Iterable[Step[S]]) -> list[int]:
+def _earlier_twins[S: Hashable](optional: Iterable[Step[S]]) -> list[int]:
     """Return, for each optional step, a bitmask of those with the same label that started before it."""
     masks: dict[Hashable, int] = {}
     twins = []

@@ -304,7 +304,7 @@ class OutgoingProxy:
         self._asked.add(task)
         try:
             head = await reader.readuntil(_HEAD_END)
-        except (OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
+        except OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError:
             return ""  # asyncio's server would log a cancelled handler
         finally:
             self._asked.discard(task)

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tallystick._inspection.stacks import callers
 from tallystick._model.log import MAIN, Appended, Snapshot
@@ -22,8 +22,6 @@ from tallystick.agents.agent import Agent
 from tallystick.testing.call_log import OK, CallLog, LoggedCall, outcome_of, printable
 from tallystick.testing.history_recorder import HistoryRecorder
 from tallystick.workflows.decorator import Workflow
-
-T = TypeVar("T")
 
 _PREFIXES: Final = {
     "Client": "",
@@ -80,7 +78,7 @@ class Recorder:
     subject: str = ""
     log: tuple[str, str] | None = None
 
-    def attach(self, value: T) -> T:
+    def attach[T](self, value: T) -> T:
         """Record the calls of a value from now on, if it is one of the client's objects. Return it."""
         kind: type = type(value)
         if kind.__name__ not in _PREFIXES or not kind.__module__.startswith("tallystick.") or _ORIGIN in vars(value):
@@ -210,10 +208,10 @@ def _is_called_by_recorded_method() -> bool:
     return (__name__, "recorded") in within
 
 
-class _RecordedItems(AsyncGenerator[T, None]):
+class _RecordedItems[T](AsyncGenerator[T]):
     """Records each wait for an item as a call. It is no generator itself, which the event loop would have to close."""
 
-    def __init__(self, inner: AsyncGenerator[T, None], recorder: Recorder, method: str) -> None:
+    def __init__(self, inner: AsyncGenerator[T], recorder: Recorder, method: str) -> None:
         self._inner = inner
         self._recorder = recorder
         self._method = method

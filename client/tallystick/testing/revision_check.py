@@ -19,7 +19,7 @@ from bisect import bisect_right
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import chain, takewhile
 from operator import attrgetter
-from typing import TypeVar, cast
+from typing import cast
 
 from tallystick.testing.history import Operation, highest_before
 from tallystick.testing.linearizability import DEFAULT_STEPS, to_search_step
@@ -27,10 +27,10 @@ from tallystick.testing.models import Model
 from tallystick.testing.order_search import NoOrder, Step, Unfinished, search
 from tallystick.testing.report import Budget, Report, Violation, make_report, steps
 
-S = TypeVar("S", bound=Hashable)
 
-
-def check_revisions(history: Iterable[Operation], model: Model[S], *, budget: Budget | None = None) -> Report:
+def check_revisions[S: Hashable](
+    history: Iterable[Operation], model: Model[S], *, budget: Budget | None = None
+) -> Report:
     """Check a history by the revisions of its responses.
 
     Args:
@@ -97,7 +97,7 @@ def _real_time(relevant: Sequence[Operation]) -> Iterator[Violation]:
             )
 
 
-def _misfits(placed: Sequence[Operation], model: Model[S]) -> dict[str, Operation]:
+def _misfits[S: Hashable](placed: Sequence[Operation], model: Model[S]) -> dict[str, Operation]:
     """Return the first operation of each key that does not follow from the writes with known revisions."""
     misfits: dict[str, Operation] = {}
     states: dict[str, S] = {}
@@ -110,7 +110,7 @@ def _misfits(placed: Sequence[Operation], model: Model[S]) -> dict[str, Operatio
     return misfits
 
 
-def _explained(
+def _explained[S: Hashable](
     misfits: dict[str, Operation],
     relevant: Sequence[Operation],
     placed: Sequence[Operation],
@@ -169,7 +169,7 @@ def _has_free_position(after: int, op: Operation, taken: Sequence[int]) -> bool:
     return last - after > bisect_right(taken, last) - bisect_right(taken, after)
 
 
-def _step_of_group(group: Sequence[Operation], place: int, model: Model[S]) -> Step[S]:
+def _step_of_group[S: Hashable](group: Sequence[Operation], place: int, model: Model[S]) -> Step[S]:
     effects = [model.effect_of(op) for op in group]
 
     def apply(state: S) -> S | None:

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, NoReturn, cast, overload
 
 from tallystick._blocking.portal import Portal
 from tallystick._model.conversion import encode_object
@@ -41,9 +41,7 @@ from tallystick.runs.threads import RunExecutor, watching_threads
 from tallystick.workflows.decorator import Workflow, arrives_unchanged
 from tallystick.workflows.execution import UnderTest
 
-ResultT = TypeVar("ResultT")
-
-Answers: TypeAlias = "Mapping[str, object] | Callable[[Question], object]"
+type Answers = Mapping[str, object] | Callable[[Question], object]
 """Answers by question, or by a part of its text; or a function that returns the answer."""
 
 _AGENT: Final = ("test", "test", "main")
@@ -51,7 +49,7 @@ _NO_INBOX: Final = object()
 
 
 @overload
-def run(
+def run[ResultT](
     function: Callable[..., Coroutine[Any, Any, ResultT]],
     *args: object,
     answers: Answers | None = None,
@@ -62,7 +60,7 @@ def run(
 
 
 @overload
-def run(
+def run[ResultT](
     function: Callable[..., ResultT],
     *args: object,
     answers: Answers | None = None,

@@ -8,7 +8,7 @@ import functools
 import re
 import secrets
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tallystick import Client, Consistency, Reason, TallystickError
 from tallystick._blocking.portal import Portal
@@ -16,8 +16,6 @@ from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.node_process import LocalClusterError
 from tallystick.testing.sync_cluster import SyncLocalCluster
 from tallystick.testing.wait import eventually
-
-ClusterT = TypeVar("ClusterT", LocalCluster, SyncLocalCluster)
 
 CLUSTERS_KEPT: Final = 3
 """A process keeps this many shared clusters with different arguments. The one that was used longest ago is closed."""
@@ -57,7 +55,7 @@ class SharedCluster:
             return False
         try:
             return self._portal.run(asyncio.wait_for(self._heal(), HEAL_S))
-        except (AssertionError, LocalClusterError, TallystickError, TimeoutError):
+        except AssertionError, LocalClusterError, TallystickError, TimeoutError:
             return False
 
     async def _heal(self) -> bool:
@@ -134,7 +132,7 @@ def new_namespace(test_name: str) -> str:
     return f"{re.sub(r'[^A-Za-z0-9_-]+', '-', test_name)[:NAMESPACE_CHARS].strip('-')}-{secrets.token_hex(4)}"
 
 
-def in_namespace(cluster: ClusterT, namespace: str) -> ClusterT:
+def in_namespace[ClusterT: (LocalCluster, SyncLocalCluster)](cluster: ClusterT, namespace: str) -> ClusterT:
     """Return the cluster with `namespace` as an attribute, and as the default of its clients."""
     return cast("ClusterT", _InNamespace(cluster, namespace))
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shrink(
+def shrink[T](
     items: Sequence[T],
     fails: Callable[[Sequence[T]], bool],
     *,

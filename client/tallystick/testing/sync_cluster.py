@@ -18,7 +18,7 @@ import time
 from collections.abc import Collection, Coroutine, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 import tallystick
 from tallystick import Consistency, NodeStatus
@@ -33,8 +33,6 @@ from tallystick.testing.local_processes import START_S, TIMEOUT_S
 from tallystick.testing.network import CLIENTS
 from tallystick.testing.node_process import LocalClusterError
 from tallystick.testing.timeline import Timeline
-
-T = TypeVar("T")
 
 
 class SyncLocalCluster:
@@ -65,7 +63,7 @@ class SyncLocalCluster:
         finally:
             self._portal.close(lambda: asyncio.sleep(0))
 
-    def _run(self, coroutine: Coroutine[object, None, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[object, None, T]) -> T:
         if self._portal is None:
             coroutine.close()
             raise LocalClusterError("the cluster is not running: use it in `with`")

@@ -11,15 +11,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 POLL_S: Final = 0.03
 """Pause between two calls of the condition, in seconds."""
 
-T = TypeVar("T")
 
-
-async def eventually(look: Callable[[], Awaitable[T | None]], *, within_s: float, what: str) -> T:
+async def eventually[T](look: Callable[[], Awaitable[T | None]], *, within_s: float, what: str) -> T:
     """Call `look` until its result is neither None nor False, and return it.
 
     Raises:

@@ -214,7 +214,7 @@ class Cancellation:
             may_have_cleanup = self.is_wanted and self._was_interrupted(call)
             try:
                 await self.hold(call)
-            except (asyncio.CancelledError, Cancelled):
+            except asyncio.CancelledError, Cancelled:
                 if may_have_cleanup and self.is_delivered:
                     warn_of_skipped_cleanup(call, f"run {self._stored.id}")
                 if not (call.has_outcome and self._has_continued(call)):

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple, NoReturn, Protocol, TypeAlias
+from typing import Final, NamedTuple, NoReturn, Protocol
 
 from tallystick import ops
 from tallystick._model.json import JSON, JSONLike, pointer
@@ -106,7 +106,7 @@ class ClaimInfo:
         return now_unix_ms > self.until_unix_ms + MARGIN_S * 1000
 
 
-ClaimChange: TypeAlias = Callable[[int, ClaimInfo | None], Operation | None]
+type ClaimChange = Callable[[int, ClaimInfo | None], Operation | None]
 
 
 class ClaimTable:

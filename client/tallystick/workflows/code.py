@@ -192,7 +192,7 @@ class Code:
             except BaseException as error:  # noqa: BLE001 - the coroutine gets it
                 thrown = error
 
-    def _stopped(self) -> Generator[Any, None, None]:
+    def _stopped(self) -> Generator[Any]:
         self.count_call(1)  # It is no longer at work.
         try:
             yield from self._run.loop.create_future()

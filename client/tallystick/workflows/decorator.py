@@ -8,7 +8,7 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast, overload
 
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
@@ -21,20 +21,13 @@ from tallystick.runs.step_function import is_async, is_generator
 from tallystick.workflows.arguments import Arguments, Input, read_arguments
 from tallystick.workflows.budgets import budget_text
 
-P = ParamSpec("P")
-ResultT = TypeVar("ResultT")
-ResultT_co = TypeVar("ResultT_co", covariant=True)
-ReturnT = TypeVar("ReturnT")
-FirstT = TypeVar("FirstT")
-SecondT = TypeVar("SecondT")
-
 MAX_RECOVERIES: Final = 10
 """Default number of times that a run may lose its worker without completing a step in between."""
 
 _OPTIONS_OF_START: Final = frozenset({"id", "at", "timeout", "if_busy"})
 
 
-class Workflow(Generic[ResultT]):
+class Workflow[ResultT]:
     """A function that workers can run. `tallystick.workflow` makes it, and calling it calls the plain function.
 
     Attributes:
@@ -193,36 +186,38 @@ class Workflow(Generic[ResultT]):
         return "needs a name: a lambda has none" if self.name in ("", "<lambda>") else ""
 
 
-class Startable(Protocol[P, ResultT_co]):
+class Startable[**P, ResultT](Protocol):
     """For type checkers: a `Workflow` that has the parameters `P` after its agent."""
 
     def __call__(self, agent: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
     @property
-    def _result(self) -> ResultT_co: ...
+    def _result(self) -> ResultT: ...
 
 
 if TYPE_CHECKING:
 
-    class TypedWorkflow(Workflow[ResultT], Generic[P, ReturnT, ResultT]):
+    class TypedWorkflow[**P, ReturnT, ResultT](Workflow[ResultT]):
         """A workflow with the signature of its function. `Workflow` itself keeps its one type parameter."""
 
         def __call__(self, *args: P.args, **kwargs: P.kwargs) -> ReturnT: ...
 
-    AsyncWorkflow = TypedWorkflow[P, Coroutine[Any, Any, ResultT], ResultT]
+    type AsyncWorkflow[**P, ResultT] = TypedWorkflow[P, Coroutine[Any, Any, ResultT], ResultT]
 
     class _Decorator(Protocol):
         @overload
-        def __call__(self, function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncWorkflow[P, ResultT]: ...
+        def __call__[**P, ResultT](
+            self, function: Callable[P, Coroutine[Any, Any, ResultT]], /
+        ) -> AsyncWorkflow[P, ResultT]: ...
         @overload
-        def __call__(self, function: Callable[P, ResultT], /) -> TypedWorkflow[P, ResultT, ResultT]: ...
+        def __call__[**P, ResultT](self, function: Callable[P, ResultT], /) -> TypedWorkflow[P, ResultT, ResultT]: ...
 
 
 @overload
-def workflow(function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncWorkflow[P, ResultT]: ...
+def workflow[**P, ResultT](function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncWorkflow[P, ResultT]: ...
 
 
 @overload
-def workflow(function: Callable[P, ResultT], /) -> TypedWorkflow[P, ResultT, ResultT]: ...
+def workflow[**P, ResultT](function: Callable[P, ResultT], /) -> TypedWorkflow[P, ResultT, ResultT]: ...
 
 
 @overload

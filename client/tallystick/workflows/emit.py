@@ -28,7 +28,7 @@ _USAGE_DEPTH: Final = 3
 class Emitted:
     """What `emit` returns. Async code may await it, which lets other tasks run."""
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield
 
 

@@ -8,7 +8,7 @@ import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from typing import Any, Final, Generic, Literal, TypeVar, cast
+from typing import Any, Final, Literal, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.digests import digest_of
@@ -50,15 +50,13 @@ from tallystick.workflows.values import (
     why_unserved,
 )
 
-ResultT = TypeVar("ResultT")
-
 _AWAITED_READS: Final = 10
 """Number of awaited runs that `RunHandle.info` reads to find one that is held."""
 
 logger = logging.getLogger(__name__)
 
 
-class RunHandle(Generic[ResultT]):
+class RunHandle[ResultT]:
     """One stored run. `Agent.start` and `Agent.get_run` return it, and any client can have one for the same run.
 
     Every method raises `NotFound` (`RUN_NOT_FOUND`) if the run doesn't exist, or has been removed.
@@ -322,7 +320,7 @@ class RunHandle(Generic[ResultT]):
             "its `RunInfo.hold` as hold= in Python.",
         )
 
-    async def output(self, *, after: int | str | None = None) -> AsyncGenerator[OutputEvent, None]:
+    async def output(self, *, after: int | str | None = None) -> AsyncGenerator[OutputEvent]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".
 
         Readers connect to the cluster's leader, so adding nodes doesn't spread their load.
@@ -363,7 +361,7 @@ class RunHandle(Generic[ResultT]):
                     yield OutputEvent(run.outputs, "end", STATUSES[run.status].value)
                     return
 
-    def _follow(self, request: workflow_pb2.FollowRunRequest) -> AsyncGenerator[workflow_pb2.FollowRunResponse, None]:
+    def _follow(self, request: workflow_pb2.FollowRunRequest) -> AsyncGenerator[workflow_pb2.FollowRunResponse]:
         return self._store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)
 
     async def _ended(self) -> workflow_pb2.RunInfo:

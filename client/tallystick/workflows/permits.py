@@ -240,7 +240,7 @@ class WorkflowPermits(Permits):
             await super()._send_after(earlier, send)
 
 
-async def list_permits(store: WorkflowStore, limit: Limit | str, prefix: str) -> AsyncGenerator[PermitInfo, None]:
+async def list_permits(store: WorkflowStore, limit: Limit | str, prefix: str) -> AsyncGenerator[PermitInfo]:
     """Yield holders and waiters. See `Client.permits`."""
     name = limit.name if isinstance(limit, Limit) else limit
     check_text(limit=name, prefix=prefix)

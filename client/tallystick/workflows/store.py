@@ -18,7 +18,7 @@ from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.call_limits import RUNS_READ
-from tallystick._rpc.calls import AnswerT, RequestT
+from tallystick._rpc.calls import Answer
 from tallystick._rpc.for_run import for_run
 from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick._rpc.watch import follow
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from tallystick.v1.workflow_pb2_grpc import WorkflowServiceAsyncStub as Stub
 
-Duration: TypeAlias = timedelta | float
+type Duration = timedelta | float
 """A `timedelta`, or seconds."""
 
 IfBusy: TypeAlias = Literal["queue", "reject", "interrupt", "replace"]
@@ -120,7 +120,7 @@ class WorkflowStore:
         """Return a stored result for `Types.convert`."""
         return await self.values.restored(await self.values.load(text, None))
 
-    async def write(
+    async def write[RequestT, AnswerT: Answer](
         self, method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]], request: RequestT, key: str = ""
     ) -> AnswerT:
         """Send a write that is safe to repeat."""
@@ -131,7 +131,7 @@ class WorkflowStore:
         self.calls.session.saw_header(answer.header)
         return answer
 
-    async def read(
+    async def read[RequestT, AnswerT: Answer](
         self,
         method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]],
         request: RequestT,
@@ -142,12 +142,12 @@ class WorkflowStore:
                 lambda node: method(node.workflows), request, consistency=Consistency.LINEARIZABLE, timeout_s=None
             )
 
-    async def follow(
+    async def follow[RequestT, AnswerT: Answer](
         self,
         method: Callable[[Stub], UnaryStreamMultiCallable[RequestT, AnswerT]],
         request: RequestT,
         response_type: type[AnswerT],
-    ) -> AsyncGenerator[AnswerT, None]:
+    ) -> AsyncGenerator[AnswerT]:
         """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
         with needs_upgraded_nodes("a workflow"):
             async with aclosing(
@@ -179,7 +179,7 @@ class WorkflowStore:
         stored = arguments.to_store()
         return self.values.text(arguments.identity), self.values.text(stored) if arguments.details else b""
 
-    async def get_many(self, names: Sequence[tuple[str, str]]) -> AsyncGenerator[workflow_pb2.RunInfo | None, None]:
+    async def get_many(self, names: Sequence[tuple[str, str]]) -> AsyncGenerator[workflow_pb2.RunInfo | None]:
         """Yield the runs with these agents and ids, with their results. None stands for one that `get` refuses."""
         count = 0
         try:
@@ -339,7 +339,7 @@ class WorkflowStore:
                         return stored
         return None
 
-    async def unfinished_arguments(self, agent: str, workflow: str) -> AsyncGenerator[bytes, None]:
+    async def unfinished_arguments(self, agent: str, workflow: str) -> AsyncGenerator[bytes]:
         """Yield the stored arguments of one page of an agent's open and failed runs, the newest first."""
         unfinished = set(RunStatus) - {RunStatus.DONE, RunStatus.CANCELLED}
         async with aclosing(self.pages("", agent, workflow, unfinished)) as pages:
@@ -427,7 +427,7 @@ class WorkflowStore:
         until: datetime | timedelta | None = None,
         *,
         errors: bool = False,
-    ) -> AsyncGenerator[RunInfo, None]:
+    ) -> AsyncGenerator[RunInfo]:
         """Yield runs, the newest first. See `Client.runs`."""
         wanted = _status_names(status)
         async with aclosing(self.pages(prefix, agent, workflow, wanted, since, until)) as pages:
@@ -457,7 +457,7 @@ class WorkflowStore:
         status: str | Iterable[str] | None,
         since: datetime | timedelta | None = None,
         until: datetime | timedelta | None = None,
-    ) -> AsyncGenerator[workflow_pb2.ListRunsResponse, None]:
+    ) -> AsyncGenerator[workflow_pb2.ListRunsResponse]:
         check_text(prefix=prefix, agent=agent, workflow=workflow)
         request = workflow_pb2.ListRunsRequest(
             namespace=self.namespace,
@@ -511,7 +511,7 @@ class WorkflowStore:
                         return each
         return None
 
-    async def schedules(self, prefix: str) -> AsyncGenerator[ScheduleInfo, None]:
+    async def schedules(self, prefix: str) -> AsyncGenerator[ScheduleInfo]:
         check_text(prefix=prefix)
         request = workflow_pb2.ListSchedulesRequest(namespace=self.namespace, prefix=prefix, limit=_PAGE)
         while True:

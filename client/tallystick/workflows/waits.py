@@ -9,7 +9,7 @@ from contextlib import aclosing, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
@@ -35,9 +35,7 @@ from tallystick.workflows.store import LONGEST_S, Duration, WorkflowStore, milli
 from tallystick.workflows.suspension import Suspension, Wait
 from tallystick.workflows.values import Cancelled, RunCancelled, steps_name
 
-T = TypeVar("T")
-
-_Came: TypeAlias = Callable[[], Awaitable[int]] | None
+type _Came = Callable[[], Awaitable[int]] | None
 """Returns the cluster time of what a wait waits for, or 0 if that hasn't come. It decides races."""
 
 _LONGEST_NAP_S: Final = 60.0
@@ -112,7 +110,7 @@ class Waits:
 
         return await self._run.call(cast("Scope", CURRENT.get()), label, identity, make)
 
-    async def waiting(self, wait: Wait, look: Callable[[], Coroutine[object, None, T]] | None = None) -> T | None:
+    async def waiting[T](self, wait: Wait, look: Callable[[], Coroutine[object, None, T]] | None = None) -> T | None:
         """Return what `look` returns, or None at the wait's time. The run may be suspended meanwhile.
 
         `look` must change nothing: the node decides whether the wait is over when it suspends the run.
@@ -202,7 +200,7 @@ class Waits:
 
         try:
             message = await self._replay.call(call, lambda _: self._take_message(call, timeout_s))
-        except (asyncio.CancelledError, Cancelled):  # If it has taken a message, the next `receive` gets that.
+        except asyncio.CancelledError, Cancelled:  # If it has taken a message, the next `receive` gets that.
             put_back()
             raise
         if self._code.future is not None and self._code.future.done():  # The function has left this task behind.

@@ -92,7 +92,7 @@ class JwtVerifier:
                 raise _invalid(f"it has no `{error.claim}`") from None
             except jwt.InvalidAudienceError:
                 raise _invalid("its `aud` is not the node's jwt_audience") from None
-            except (jwt.PyJWTError, ValueError, RecursionError):
+            except jwt.PyJWTError, ValueError, RecursionError:
                 raise _invalid("it cannot be read") from None
         if self.keys.ask_again() or (self.keys.problem and not fitting):  # some issuers reuse the id of a key
             raise behind("this node lacks the key of the JWT, and has not been able to read jwt_keys again")
@@ -116,7 +116,7 @@ def _header(text: str) -> tuple[str, object]:
         raise _invalid(f"it has more than {TOKEN_CHARS} characters")
     try:
         header = jwt.get_unverified_header(text)
-    except (jwt.PyJWTError, ValueError, RecursionError):
+    except jwt.PyJWTError, ValueError, RecursionError:
         raise _invalid("it cannot be read") from None
     algorithm = header.get("alg")
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
@@ -256,7 +256,7 @@ def parse_keys(data: bytes) -> tuple[Key, ...]:
         raise ValueError(f"it has more than {limits.KEYS_BYTES} bytes")
     try:
         document = json.loads(decode_text(data))
-    except (json.JSONDecodeError, RecursionError):
+    except json.JSONDecodeError, RecursionError:
         raise ValueError("it is not JSON") from None
     listed = document.get("keys") if isinstance(document, dict) else None
     if not isinstance(listed, list):
@@ -273,7 +273,7 @@ def _key(members: dict[str, Any]) -> Key | None:
         if members.get("use", "sig") != "sig" or members.get("alg", algorithm) != algorithm:
             return None
         public = jwt.PyJWK({name: members[name] for name in _PUBLIC if name in members}, algorithm)
-    except (KeyError, TypeError, ValueError, jwt.PyJWTError):
+    except KeyError, TypeError, ValueError, jwt.PyJWTError:
         return None
     if algorithm == "RS256" and public.key.key_size < limits.RSA_BITS:
         return None

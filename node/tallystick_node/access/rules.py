@@ -7,7 +7,7 @@ import enum
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.access import limits
@@ -23,8 +23,6 @@ ME: Final = "{me}"
 _PATTERN: Final = re.compile(r"\*|(?:[A-Za-z0-9]|\{me\})(?:[A-Za-z0-9._:/@-]|\{me\}){0,199}\*?")
 _TOKEN_ID: Final = re.compile("[0-9a-f]{8}")
 _SHA256: Final = re.compile("[0-9a-f]{64}")
-
-Choice = TypeVar("Choice", bound=enum.StrEnum)
 
 
 class Mode(enum.StrEnum):
@@ -210,7 +208,7 @@ def _pattern(value: JsonValue, path: str) -> str:
     return value
 
 
-def _choice(kind: type[Choice], value: JsonValue, path: str) -> Choice:
+def _choice[Choice: enum.StrEnum](kind: type[Choice], value: JsonValue, path: str) -> Choice:
     for each in kind:
         if isinstance(value, str) and value.lower() == each:
             return each

@@ -28,7 +28,7 @@ class BackupSource(Protocol):
 
     def open(
         self, timeout_s: float, /, *, with_documents: bool, check: bool
-    ) -> AbstractAsyncContextManager[AsyncGenerator[bytes, None]]:
+    ) -> AbstractAsyncContextManager[AsyncGenerator[bytes]]:
         """Open the parts of a backup file. Leaving the context removes the temporary copies."""
 
 

@@ -17,7 +17,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -53,7 +53,7 @@ _WAITS: Final = _OF_WORKERS | {f"{_WORKFLOWS}FollowRun"}
 """These don't count as calls, or those who wait for runs could keep out the worker that would end their wait."""
 _SHAREABLE: Final = _WAITS | {"/tallystick.v1.StateService/Watch"}
 
-_Key: TypeAlias = tuple[str, Hashable]
+type _Key = tuple[str, Hashable]
 """Path of a method, and the key of its requests."""
 
 

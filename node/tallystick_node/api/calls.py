@@ -10,7 +10,7 @@ import asyncio
 import functools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 import grpc
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -46,7 +46,7 @@ _CONSISTENCIES: Final = {
 }
 _STATUS_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+type Context = grpc.aio.ServicerContext[Any, Any]
 """gRPC's context of a call, for any request and response type."""
 
 
@@ -152,11 +152,6 @@ class StoreServicer(Servicer):
         return token if self._log.version >= Since.RUN_LIFECYCLE else ""
 
 
-Self = TypeVar("Self", bound=Servicer)
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-
-
 def timeout_s(context: Context) -> float:
     """Return how long a call may wait, in seconds."""
     remaining = context.time_remaining()
@@ -257,7 +252,7 @@ def bug() -> TallystickError:
     return TallystickError("internal error; the node's log has the details")
 
 
-def unary(
+def unary[Self: Servicer, Request, Response](
     method: Callable[[Self, Request, Context], Awaitable[Response]],
 ) -> Callable[[Self, Request, Context], Awaitable[Response]]:
     """Decorate a unary method: convert its errors to gRPC statuses."""
@@ -275,7 +270,7 @@ def unary(
     return answering
 
 
-def streaming(
+def streaming[Self: Servicer, Request, Response](
     method: Callable[[Self, Request, Context], AsyncIterator[Response]],
 ) -> Callable[[Self, Request, Context], AsyncIterator[Response]]:
     """Decorate a streaming method: convert its errors to gRPC statuses."""

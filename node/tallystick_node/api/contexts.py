@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TypeVar
 
 from tallystick.errors import Invalid, TallystickError
 from tallystick.v1 import context_pb2, context_pb2_grpc
@@ -15,8 +14,6 @@ from tallystick_node.api.headers import Headers
 from tallystick_node.contexts.ids import Caller
 from tallystick_node.contexts.on_demand import ContextsOnDemand
 from tallystick_node.core.checks import check_name
-
-Request = TypeVar("Request", context_pb2.SyncRequest, context_pb2.PresenceRequest)
 
 
 class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
@@ -279,7 +276,9 @@ def _caller(context: Context, claimed: str) -> Caller:
     return Caller(calls.actor(context, claimed), context.peer(), calls.timeout_s(context))
 
 
-async def _first(requests: AsyncIterator[Request]) -> Request:
+async def _first[Request: (context_pb2.SyncRequest, context_pb2.PresenceRequest)](
+    requests: AsyncIterator[Request],
+) -> Request:
     """Return the request that opens a stream.
 
     Raises:

@@ -523,7 +523,7 @@ def _at(request: state_pb2.ReadRequest) -> At:
 
 async def _groups(
     requests: AsyncIterator[state_pb2.AppendRequest],
-) -> AsyncGenerator[list[state_pb2.AppendRequest], None]:
+) -> AsyncGenerator[list[state_pb2.AppendRequest]]:
     """Yield the requests received since the last group, at least one each time."""
     waiting: asyncio.Queue[state_pb2.AppendRequest | None] = asyncio.Queue(WINDOW_REQUESTS)
     reading = asyncio.create_task(_receive(requests, waiting))

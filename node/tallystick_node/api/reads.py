@@ -174,7 +174,7 @@ class ReadServicer(calls.StoreServicer, reads_pb2_grpc.ReadServiceServicer):
                 try:
                     if not page.add(await self._select(reader, target, at, selection)):
                         break
-                except (NotFound, Compacted, Invalid, Overloaded):
+                except NotFound, Compacted, Invalid, Overloaded:
                     if not page.states:
                         raise
                     break

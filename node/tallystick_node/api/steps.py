@@ -6,7 +6,7 @@ change of the state is validated as an append is.
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.errors import Invalid, Reason, Unavailable
 from tallystick.v1 import common_pb2, step_pb2, step_pb2_grpc
@@ -51,10 +51,10 @@ from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.versions import Since
 
-_EndCommand: TypeAlias = EndStep
+type _EndCommand = EndStep
 """Within the servicer, `EndStep` is the name of a method."""
 
-WriteRequest: TypeAlias = (
+type WriteRequest = (
     step_pb2.BeginStepRequest
     | step_pb2.EndStepRequest
     | step_pb2.CompleteStepRequest

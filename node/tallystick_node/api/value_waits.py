@@ -38,7 +38,7 @@ async def compare(values: ValueChanges, request: pb.ValueRequest, timeout_s: flo
     return pb.CompareValueResponse(exists=content.exists, value=value)
 
 
-async def watch(values: ValueChanges, changes: WorkflowChanges, request: pb.ValueRequest) -> AsyncGenerator[bool, None]:
+async def watch(values: ValueChanges, changes: WorkflowChanges, request: pb.ValueRequest) -> AsyncGenerator[bool]:
     """Yield False whenever the client needs a sign of life, and True once it should compare again."""
     checks.check_name("namespace", request.namespace)
     condition, changed = condition_of(request.condition), asyncio.Event()

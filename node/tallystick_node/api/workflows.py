@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick._model.owned_names import pause_request
 from tallystick._model.step_names import prefix_of_delays
@@ -36,9 +36,6 @@ from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.run_listings import RunFilter
 from tallystick_node.versions import Since
-
-T = TypeVar("T")
-E = TypeVar("E", runs.IfBusy, RunStatus, records.OutputKind)
 
 log = logging.getLogger(__name__)
 
@@ -284,9 +281,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         finally:
             self._callers -= caller
 
-    async def _watch_work(
-        self, request: pb.WatchWorkRequest, context: Context
-    ) -> AsyncGenerator[pb.WatchWorkResponse, None]:
+    async def _watch_work(self, request: pb.WatchWorkRequest, context: Context) -> AsyncGenerator[pb.WatchWorkResponse]:
         work, holder = _work(request.work), request.work.holder
         await self._log.wait_version(Since.WORKFLOWS, "a workflow", calls.timeout_s(context))
         sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
@@ -582,7 +577,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         soon_unix_ms = self._log.unix_ms() + round(_UNKNOWN_TIME_S * 1000)
         return min(request.wake_unix_ms or soon_unix_ms, soon_unix_ms)
 
-    def _read(self, look: Callable[[], T]) -> T:
+    def _read[T](self, look: Callable[[], T]) -> T:
         return self._log.read_or_stop(look)
 
     def _find(self, target: Target, run_id: str) -> RunRecord:
@@ -695,7 +690,7 @@ def _work(work: pb.Work) -> Work:
     return Work(work.namespace, list(work.workflows), work.prefix, work.agent, work.run)
 
 
-def _member(kind: type[E], number: int) -> E:
+def _member[E: (runs.IfBusy, RunStatus, records.OutputKind)](kind: type[E], number: int) -> E:
     try:
         return kind(number)
     except ValueError:

@@ -92,7 +92,7 @@ class Backups:
     @asynccontextmanager
     async def open(
         self, timeout_s: float, *, with_documents: bool = True, check: bool = True
-    ) -> AsyncIterator[AsyncGenerator[bytes, None]]:
+    ) -> AsyncIterator[AsyncGenerator[bytes]]:
         """Open a backup, with everything acknowledged before this call, as an iterator of its parts.
 
         Args:
@@ -207,7 +207,7 @@ def _check_rows(files: dict[str, Path], should_stop: Callable[[], bool]) -> None
         verify(sql)
 
 
-async def _send(parts: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
+async def _send(parts: Iterator[bytes]) -> AsyncGenerator[bytes]:
     """Yield the parts of a backup file, read in a thread."""
     while part := await asyncio.to_thread(next, parts, b""):
         yield part

@@ -377,7 +377,7 @@ def _cluster_of(source: Path) -> str:
         raise StorageError(f"{source} is neither a backup nor the data folder of a node")
     try:
         found: object = json.loads((source / IDENTITY_NAME).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return ""
     return str(found.get("cluster_id", "")) if isinstance(found, dict) else ""
 

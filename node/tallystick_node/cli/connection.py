@@ -9,7 +9,7 @@ import sys
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -32,7 +32,6 @@ _COMPLETED: Final = 200
 _SHELL_WORD: Final = re.compile(r"[\w@%+=:,./-]+")
 """Names that are safe on a command line: bash inserts a completion without quotes."""
 
-R = TypeVar("R")
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
@@ -153,7 +152,7 @@ def completer(
     def complete(ctx: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
         try:
             return asyncio.run(ask(ctx.params, prefix))
-        except (tallystick.TallystickError, CliError, OSError):
+        except tallystick.TallystickError, CliError, OSError:
             return []
 
     return complete
@@ -193,7 +192,7 @@ _OPTIONS: Final = (
 )  # fmt: skip
 
 
-def connection_options(command: Callable[..., R]) -> Callable[..., R]:
+def connection_options[R](command: Callable[..., R]) -> Callable[..., R]:
     """Add the connection options to a command, which gets a `Connection` as its first argument."""
 
     @functools.wraps(command)
@@ -228,7 +227,7 @@ def connection_options(command: Callable[..., R]) -> Callable[..., R]:
     return made
 
 
-def upcasters_option(command: Callable[..., R]) -> Callable[..., R]:
+def upcasters_option[R](command: Callable[..., R]) -> Callable[..., R]:
     """Add `--with` to a command that may write states of an older schema version. Goes below `connection_options`."""
 
     @functools.wraps(command)

@@ -152,12 +152,12 @@ def open_file(file: Path, output: Path | None, masters: list[MasterKey], *, over
         raise CliError(str(error), ExitCode.CORRUPT) from error
 
 
-def _decrypted_content(file: Path, keys: FileKeys) -> Generator[bytes, None, None]:
+def _decrypted_content(file: Path, keys: FileKeys) -> Generator[bytes]:
     with file.open("rb") as source, keys.decrypt(source, file) as content:
         yield from iter(lambda: content.read(PIECE_BYTES), b"")
 
 
-def _decrypted_backup(file: Path, output: Path | None, keys: FileKeys) -> Generator[bytes, None, None]:
+def _decrypted_backup(file: Path, output: Path | None, keys: FileKeys) -> Generator[bytes]:
     # imported here, since every command that takes a key loads this module
     from tallystick_node.backups.file import read_info
     from tallystick_node.backups.keys import source_keys

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 import click
 from rich.text import Text
@@ -17,11 +16,10 @@ from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.output import cell, console, pluralize, size, table, write_json
 from tallystick_node.cli.units import duration, read_duration, read_size
 
-F = TypeVar("F", bound=Callable[..., None])
 _COLUMNS = ("agent", "branch", "first", "head", "removable", "size", "new start", "blocked by")
 
 
-def _policy_options(command: F) -> F:
+def _policy_options[F: Callable[..., None]](command: F) -> F:
     for option in (
         click.option(
             "--archive",

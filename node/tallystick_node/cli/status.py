@@ -359,7 +359,7 @@ async def _tls_mismatch(endpoint: str, tls: tallystick.TLS | None, *, has_token:
         return (
             None if tls is None else f"{endpoint} does not use TLS: leave out --tls-ca, or give the node certificates"
         )
-    except (OSError, ValueError, TimeoutError):
+    except OSError, ValueError, TimeoutError:
         return None
     if tls is None:
         return f"{endpoint} uses TLS: give --tls-ca, --tls-cert and --tls-key"

@@ -62,6 +62,6 @@ def find_time(text: str) -> datetime | None:
         if ago := _AGO.fullmatch(text):
             return datetime.now(UTC) - timedelta(seconds=int(ago[1]) * UNIT_SECONDS[ago[2]])
         time = datetime.fromisoformat(text) if _TIME.fullmatch(text) else None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return time if time is None or time.tzinfo else time.replace(tzinfo=UTC)

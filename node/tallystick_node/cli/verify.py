@@ -126,7 +126,7 @@ def _silent(answers: Sequence[EndpointStatus]) -> set[str]:
     return {member.client_endpoint or member.node_id for member in members if member.node_id not in known}
 
 
-async def _branches(client: tallystick.Client, name: str) -> AsyncGenerator[BranchInfo, None]:
+async def _branches(client: tallystick.Client, name: str) -> AsyncGenerator[BranchInfo]:
     """Iterate over the branches of an agent; none if it was deleted meanwhile."""
     with suppress(NotFound):
         async for branch in client.agent(name).branches():
@@ -141,7 +141,7 @@ async def _log(client: tallystick.Client, nodes: dict[str, tallystick.Client], b
         why = await asyncio.gather(*(_on_node(node, branch, kept) for node in nodes.values()))
         found = {endpoint: each for endpoint, each in zip(nodes, why, strict=True) if each}
         is_there = not found or (await agent.state_digest(seq=kept.seq)).hash == kept.hash
-    except (NotFound, Compacted):
+    except NotFound, Compacted:
         is_there = False
     return found if is_there else {}  # else it was deleted, replaced or compacted during the check
 
@@ -228,7 +228,7 @@ def verify_folder(folder: Path, masters: list[MasterKey]) -> None:
                     applied_index = load_meta(sql).applied_index
             replayed, active = recover_journal(RealFiles(), copy / "journal", data_keys)
             active.close()
-        except (KeysError, UnsuitableLibraryError):
+        except KeysError, UnsuitableLibraryError:
             raise
         except StorageError as error:
             raise CliError(str(error).replace(str(copy), str(data)), ExitCode.CORRUPT) from error

@@ -12,7 +12,6 @@ import tomllib
 from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TypeVar
 
 from tallystick._util.extras import install_advice
 from tallystick_node.config import settings
@@ -22,8 +21,6 @@ from tallystick_node.config.settings import SETTINGS, Setting
 from tallystick_node.config.text_files import decode_text
 from tallystick_node.config.values import ConfigError, Member, NodeConfig, S3Location, TLSConfig
 from tallystick_node.config.variable_checks import check_names, without_quotes
-
-T = TypeVar("T")
 
 
 def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path | None = None) -> NodeConfig:
@@ -114,7 +111,7 @@ class _Values:
         self._environment = environment
         self._file = file
 
-    def given(self, setting: Setting[T]) -> T | None:
+    def given[T](self, setting: Setting[T]) -> T | None:
         """Return the parsed value, or None if it is not set."""
         raw = self._raw(setting)
         if raw is None:
@@ -124,7 +121,7 @@ class _Values:
         except ValueError as error:
             raise ConfigError(setting.name, str(error)) from error
 
-    def required(self, setting: Setting[T]) -> T:
+    def required[T](self, setting: Setting[T]) -> T:
         """Return the parsed value or its default. Raises ConfigError if there is neither."""
         given = self.given(setting)
         if given is not None:
@@ -135,7 +132,7 @@ class _Values:
             setting.name, f'is missing; set {setting.flag}, {setting.variable} or "{setting.name}" in the file'
         )
 
-    def _raw(self, setting: Setting[T]) -> object:
+    def _raw[T](self, setting: Setting[T]) -> object:
         flag = self._flags.get(setting.name)
         if flag is not None:
             return flag

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from tallystick_node.config.key_settings import read_key_location, read_key_path
 from tallystick_node.config.parsers import (
@@ -34,11 +34,10 @@ from tallystick_node.config.parsers import (
 from tallystick_node.config.values import ArchiveSetting, Member, NodeConfig
 
 ENVIRONMENT_PREFIX: Final = "TALLYSTICK_"
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Setting(Generic[T]):
+class Setting[T]:
     """Setting with its parser, which raises ValueError, and its help text."""
 
     name: str

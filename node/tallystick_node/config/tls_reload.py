@@ -7,13 +7,11 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 
 from tallystick._encryption.pem import read_pem
-
-T = TypeVar("T")
 
 
 class TLSReload:
@@ -22,7 +20,7 @@ class TLSReload:
     def __init__(self) -> None:
         self._parts: list[Callable[[], Callable[[], None]]] = []
 
-    def add(self, load: Callable[[], T], use: Callable[[T], None]) -> None:
+    def add[T](self, load: Callable[[], T], use: Callable[[T], None]) -> None:
         """Add a part: `load` reads the files and may raise, and `use` gets its result once all parts are loaded."""
         self._parts.append(lambda: partial(use, load()))
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.consensus.members import Members
-
-Result_co = TypeVar("Result_co", covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +41,7 @@ class StateNotLoadedError(Exception):
         self.ready = ready
 
 
-class StateMachine(Protocol[Result_co]):
+class StateMachine[Result](Protocol):
     """Applies committed entries, each once and in order, and stores the applied index with them.
 
     - A refused command is a result. An exception stops the node, except `DiskFullError` and `StateNotLoadedError`:
@@ -70,7 +68,7 @@ class StateMachine(Protocol[Result_co]):
         """Return a digest of everything applied up to an index, or None if unknown. It is the same on all replicas."""
         ...
 
-    def apply(self, entries: Sequence[CommittedEntry]) -> Sequence[Sequence[Result_co]]:
+    def apply(self, entries: Sequence[CommittedEntry]) -> Sequence[Sequence[Result]]:
         """Apply the entries, and return a result for each command of each entry."""
         ...
 

@@ -15,7 +15,6 @@ import enum
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import Forward, ForwardedProposal, MemberChange, RaftMessage
@@ -28,8 +27,6 @@ from tallystick_node.consensus.limits import (
 
 _OVERHEAD_BYTES = 32
 """Size of a proposal's id and lengths in an entry."""
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +54,7 @@ class Proposal:
 
 
 @dataclass(frozen=True, slots=True)
-class Applied(Generic[Result]):
+class Applied[Result]:
     """The command was committed and applied on this node."""
 
     result: Result

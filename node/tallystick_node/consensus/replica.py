@@ -21,7 +21,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import (
@@ -60,8 +60,7 @@ from tallystick_node.consensus.version_upgrade import VersionView, raised_member
 from tallystick_node.storage.journal.journal import Entry, Flush, Journal
 from tallystick_node.versions import NEWEST_VERSION, Since
 
-Result = TypeVar("Result")
-Outcome = Applied[Result] | Refused | Undecided
+type Outcome[Result] = Applied[Result] | Refused | Undecided
 AddressedMessages = list[tuple[str, RaftMessage]]
 """Messages, each with the id of the peer that it is for."""
 
@@ -97,7 +96,7 @@ class ReplicaStatus:
     last_leader_contact_s: float
 
 
-class Replica(Generic[Result]):
+class Replica[Result]:
     """A member's queue of events, its Raft core and its state machine, advanced by `step` and `apply`.
 
     A proposal is admitted, forwarded if another member leads, and finally reported with its outcome.

@@ -14,7 +14,7 @@ import logging
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal
 
 from tallystick.errors import NoLeader, NotFound, Overloaded, Reason, TallystickError, Unavailable, Undecided, error_for
 from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
@@ -31,7 +31,6 @@ from tallystick_node.storage.journal.journal import Flush, Journal
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 _MAX_WAIT_S: Final = 0.05
 """Longest wait between two steps."""
@@ -56,10 +55,10 @@ _REFUSALS: Final = {
 _FULL_DISK_RETRY_S: Final = 0.25
 """Pause before a write to a full disk is tried again."""
 
-_DiskPart: TypeAlias = Literal["journal", "state"]
+type _DiskPart = Literal["journal", "state"]
 
 
-class Runner(Generic[Result]):
+class Runner[Result]:
     """Steps a replica, and lets callers wait for their proposals and reads.
 
     Args:
@@ -435,13 +434,13 @@ class Runner(Generic[Result]):
 
 
 @dataclass(slots=True)
-class _Waiter(Generic[Result]):
+class _Waiter[Result]:
     future: asyncio.Future[Result]
     leader_deadline_s: float
     deadline_s: float
 
 
-class _PendingCallers(Generic[Result]):
+class _PendingCallers[Result]:
     """Resolves the future of each waiting caller.
 
     One regular check covers all deadlines, so a waiting caller costs a future but no timer.
@@ -503,7 +502,7 @@ def _is_small(flush: Flush) -> bool:
     return sum(len(entry.data) for entry in flush.entries) <= LOOP_SYNC_BYTES
 
 
-def _error_from_outcome(outcome: Outcome[Result]) -> TallystickError:
+def _error_from_outcome[Result](outcome: Outcome[Result]) -> TallystickError:
     if isinstance(outcome, Refused):
         return error_for(outcome.reason, _REFUSALS.get(outcome.reason, "the leader refused the command"))
     return Undecided("the leader changed before the outcome was known")

@@ -6,12 +6,10 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager
-from typing import Self, TypeVar
+from typing import Self
 
 from tallystick import Client, Reason, Unavailable
 from tallystick_node.console import limits
-
-T = TypeVar("T")
 
 
 class Clients:
@@ -46,7 +44,7 @@ class Clients:
             task.add_done_callback(self._closing.discard)
 
 
-async def first_items(listing: AsyncGenerator[T, None], limit: int) -> tuple[list[T], bool]:
+async def first_items[T](listing: AsyncGenerator[T], limit: int) -> tuple[list[T], bool]:
     """Return at most `limit` items, and whether there are more."""
     items: list[T] = []
     async with aclosing(listing):

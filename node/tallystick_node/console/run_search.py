@@ -93,7 +93,7 @@ def parse_time(text: str) -> datetime | timedelta | None:
         return timedelta(**{_UNITS[age[2]]: int(age[1])})
     try:
         return datetime.fromisoformat(text).astimezone() if text else None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(f'"{text}" is not a time. Write an age such as 1h, or 2026-01-31 14:00.') from None
 
 

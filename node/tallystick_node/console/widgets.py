@@ -7,7 +7,7 @@ import hashlib
 import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from nicegui import events, ui
 from nicegui.elements.mixins.text_element import TextElement
@@ -27,7 +27,6 @@ TONES: Final[Mapping[str, Tone]] = {
 }
 """The colour for each status of an agent, a run or a step. The others are grey."""
 
-T = TypeVar("T")
 
 _VALUE_CHARS: Final = 600
 _LEAD_CHARS: Final = 40
@@ -154,7 +153,7 @@ def search_field(label: str, prefix: str, on_change: Callable[[], object]) -> ui
     return field
 
 
-class KeyedRows(Generic[T]):
+class KeyedRows[T]:
     """Draws only the rows that are new or changed, so that the others keep focus, selection and open dialogs."""
 
     def __init__(self, draw: Callable[[T], object]) -> None:
@@ -180,7 +179,7 @@ class KeyedRows(Generic[T]):
                 row.move(target_index=index)
 
 
-class Pages(Generic[T]):
+class Pages[T]:
     """Calls `show` with the items of the chosen page. The buttons appear once there are two pages."""
 
     def __init__(self, what: str, size: int, show: Callable[[Sequence[T]], object]) -> None:
@@ -204,7 +203,7 @@ class Pages(Generic[T]):
         self._show(self._items[start : start + self._size])
 
 
-def paged_rows(what: str, size: int, draw: Callable[[T], object]) -> Pages[T]:
+def paged_rows[T](what: str, size: int, draw: Callable[[T], object]) -> Pages[T]:
     """Draw a list in pages, in which only changed rows are drawn again."""
     rows: KeyedRows[tuple[str, T]] = KeyedRows(lambda row: draw(row[1]))
     # With its text, since Python takes 1 and True as equal.

@@ -136,7 +136,7 @@ class Output:
                 self._is_cut = True
 
 
-async def follow_output(client: Client, agent: str, run_id: str) -> AsyncGenerator[Output, None]:
+async def follow_output(client: Client, agent: str, run_id: str) -> AsyncGenerator[Output]:
     """Yield the output so far whenever it or the run changes, until the run has ended."""
     store, output = store_of(client), Output()
     request = workflow_pb2.FollowRunRequest(agent=store.ref(agent), id=run_id, wants_output=True)

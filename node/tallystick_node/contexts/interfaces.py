@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2
@@ -34,7 +34,7 @@ class WorkerStatus:
     is_idle: bool = False
 
 
-OnEarly: TypeAlias = Callable[[worker_pb2.Response], None]
+type OnEarly = Callable[[worker_pb2.Response], None]
 
 
 class DocumentWorker(Protocol):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, payloads, retention
@@ -90,7 +90,7 @@ class DeleteBranch:
             raise Invalid(f"branch {MAIN!r} can only be deleted with its agent", metadata={"field": "branch"})
 
 
-BranchCommand: TypeAlias = Fork | ForkTeam | DeleteBranch
+type BranchCommand = Fork | ForkTeam | DeleteBranch
 """Commands on branches. A retry is recognized by its idempotency key."""
 
 

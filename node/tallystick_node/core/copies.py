@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick.errors import AlreadyExists, Conflict, Invalid, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, retention
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from tallystick_node.core.schemas import StateSchema
     from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import Idempotency
-
-EventT = TypeVar("EventT", bound=MutationEvent | CheckpointEvent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +221,9 @@ def _in_log_order(event: MutationEvent | CheckpointEvent) -> tuple[int, int]:
     return event.seq, event.position
 
 
-def _moved(events: Sequence[EventT], target: Target, after: int) -> list[EventT]:
+def _moved[EventT: MutationEvent | CheckpointEvent](
+    events: Sequence[EventT], target: Target, after: int
+) -> list[EventT]:
     """Return the events as those of another log, at the positions after `after`."""
     return [type(event)(position, target, *event[2:]) for position, event in enumerate(events, after + 1)]
 

@@ -8,11 +8,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from tallystick_node.core.json_values import JsonList, JsonObject, JsonValue, json_size
 
-_Undo: TypeAlias = tuple[Callable[..., object], tuple[object, ...]]
+type _Undo = tuple[Callable[..., object], tuple[object, ...]]
 
 EMPTY_SIZE_BYTES = 2
 """Size of `{}`, the state of an empty log."""

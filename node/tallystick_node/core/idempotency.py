@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import checks, limits
@@ -23,10 +23,6 @@ if TYPE_CHECKING:
     from tallystick_node.core.logs import DeletedEvent
     from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import Target
-
-EventT = TypeVar("EventT", bound="Event")
-
-DeletionT = TypeVar("DeletionT", "DeletedEvent", "BranchDeletedEvent")
 
 
 class Receipt(NamedTuple):
@@ -58,7 +54,7 @@ class ReceiptTables(Protocol):
         ...
 
 
-def find_replayed(
+def find_replayed[EventT: Event](
     tables: Tables, log: LogRecord, idempotency: Idempotency | None, *kinds: type[EventT]
 ) -> tuple[EventT, RememberedKey] | None:
     """Return the event of the first attempt and its remembered key if this is a retry, else None.
@@ -98,7 +94,7 @@ def remember_key(
     return log._replace(first_key=first, next_key=following)
 
 
-def recall_deletion(
+def recall_deletion[DeletionT: (DeletedEvent, BranchDeletedEvent)](
     tables: Tables, target: Target, idempotency: Idempotency | None, kind: type[DeletionT]
 ) -> DeletionT | None:
     """Return the event of the first attempt if this is a retry of a deletion, else None.

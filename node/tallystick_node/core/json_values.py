@@ -10,16 +10,16 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from typing import Final, NoReturn, TypeAlias
+from typing import Final, NoReturn
 
 import orjson
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import limits
 
-JsonValue: TypeAlias = "dict[str, JsonValue] | list[JsonValue] | str | int | float | bool | None"
-JsonObject: TypeAlias = dict[str, JsonValue]
-JsonList: TypeAlias = list[JsonValue]
+type JsonValue = dict[str, JsonValue] | list[JsonValue] | str | int | float | bool | None
+type JsonObject = dict[str, JsonValue]
+type JsonList = list[JsonValue]
 
 # orjson reads longer integers as floats. Only text with this many digits in a row needs `_check_integers`.
 _MANY_DIGITS: Final = re.compile(rb"[0-9]{19}")
@@ -111,7 +111,7 @@ def _invalid(field: str, why: str) -> Invalid:
     return Invalid(f"{field}: {why}", reason=Reason.INVALID_JSON, metadata={"field": field})
 
 
-Tokens: TypeAlias = tuple[str, ...]
+type Tokens = tuple[str, ...]
 
 END: Final = "-"
 """The token for the position after the last item of a list."""

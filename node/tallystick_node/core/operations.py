@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import limits
@@ -38,7 +38,7 @@ class _Missing:
 
 _MISSING: Final = _Missing()
 
-_Found: TypeAlias = "JsonValue | _Missing"
+type _Found = JsonValue | _Missing
 
 
 class _Spot(NamedTuple):

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from tallystick.errors import Refused
 from tallystick_node.core import (
@@ -79,12 +79,10 @@ class Unchecked(Protocol):
         ...
 
 
-Command: TypeAlias = Unchecked | access.Checked
+type Command = Unchecked | access.Checked
 
-Outcome: TypeAlias = object
+type Outcome = object
 """The result of a command, a `Refusal`, or `OlderRules`."""
-
-_CommandT = TypeVar("_CommandT", bound=Unchecked)
 
 
 class CommandRow(NamedTuple):
@@ -101,9 +99,9 @@ class CommandRow(NamedTuple):
     newer_fields: Mapping[str, Since]
 
 
-def _command(
-    kind: type[_CommandT],
-    decide: Callable[[Tables, _CommandT], Applied],
+def _command[CommandT: Unchecked](
+    kind: type[CommandT],
+    decide: Callable[[Tables, CommandT], Applied],
     since: Since = Since.ALWAYS,
     **newer_fields: Since,
 ) -> tuple[type[Unchecked], CommandRow]:

@@ -12,7 +12,7 @@ import enum
 import hashlib
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from tallystick.errors import Conflict, NotFound, Reason, Refused
 from tallystick_node.core import checks, leases, payloads, schemas
@@ -128,7 +128,7 @@ class EndTurn:
         checks.check_idempotency(self.idempotency)
 
 
-StepCommand: TypeAlias = BeginStep | EndStep | BeginTurn | EndTurn
+type StepCommand = BeginStep | EndStep | BeginTurn | EndTurn
 """Commands on steps and turns. A retry is recognized by its idempotency key."""
 
 
@@ -226,7 +226,7 @@ class StepTables(Protocol):
         """Add or update an attempt."""
         ...
 
-    def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord, None, None]:
+    def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord]:
         """Yield the attempts in this log alone at steps with a name prefix, sorted by name and attempt."""
         ...
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tallystick_node.core.access import SetAccess
 from tallystick_node.core.agent_deletions import DeleteAgents
@@ -22,13 +22,11 @@ from tallystick_node.core.types import Idempotency
 from tallystick_node.encoding.commands import FINGERPRINT_BYTES, checked_message, hash_message
 from tallystick_node.encoding.mutations import without_observed
 
-_CommandT = TypeVar("_CommandT", bound=Unchecked)
-
 _OF_THE_ATTEMPT: Final = {"time_unix_ms": 0, "actor": "", "epoch": 0}
 """The fields that no fingerprint covers, with the values that stand in for them."""
 
 
-def with_key(command: _CommandT, key: str) -> _CommandT:
+def with_key[CommandT: Unchecked](command: CommandT, key: str) -> CommandT:
     """Return the command with its idempotency key, if that is not empty.
 
     Raises:
@@ -43,7 +41,7 @@ def with_key(command: _CommandT, key: str) -> _CommandT:
         if isinstance(command, Transact):
             # With the version, it never equals a fingerprint that nodes of version 1 stored.
             asked = replace(asked, fingerprint=_hash(Transact(0, _by_name(_as_asked(command.parts)), version=2)))
-    return cast("_CommandT", asked)
+    return cast("CommandT", asked)
 
 
 def with_fork_key(command: Fork, key: str, asked: str) -> Fork:

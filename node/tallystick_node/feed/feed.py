@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 
 from tallystick.errors import Compacted, Invalid, Overloaded, Reason, Unavailable
 from tallystick_node.core.access import AccessEvent
@@ -47,7 +47,7 @@ _NAMESPACE_EVENTS: Final = (ContextEvent, TeamCheckpointEvent, TeamCheckpointDel
 
 _UNWATCHED_EVENTS: Final = (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent, AccessEvent, WorkflowEvent)
 
-_Waiter: TypeAlias = "asyncio.Future[int]"
+type _Waiter = asyncio.Future[int]
 
 _SCAN_AGAIN: Final = 0
 """The new events are unknown: the watcher continues at its own cursor."""
@@ -183,7 +183,7 @@ class Feed:
 
     def watch(
         self, wanted: EventFilter, after: int | None = None, report_at: int | None = None
-    ) -> AsyncGenerator[Batch, None]:
+    ) -> AsyncGenerator[Batch]:
         """Yield matching events after a position, or from now on, and a batch as soon as `report_at` is passed.
 
         Ends only with an error, or when the caller closes it (`contextlib.aclosing`). All errors are raised while
@@ -203,7 +203,7 @@ class Feed:
         self._closed = True
         self._waiters.wake_all()
 
-    async def _watch(self, wanted: EventFilter, cursor: int, report_at: int | None) -> AsyncGenerator[Batch, None]:
+    async def _watch(self, wanted: EventFilter, cursor: int, report_at: int | None) -> AsyncGenerator[Batch]:
         self._check_cursor(cursor)
         self._subscribers += 1
         try:

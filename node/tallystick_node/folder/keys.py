@@ -22,7 +22,7 @@ def check_keys(folder: Path, keys: StoreKeys) -> None:
     try:
         if stored is not None:
             stored.open([LocalKey(key) for key in keys.opening])
-    except (NoKeyError, WrongKeyError):
+    except NoKeyError, WrongKeyError:
         raise keys.refusal(folder) from None
 
 

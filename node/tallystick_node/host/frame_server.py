@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._rpc.frames import FrameConnection
 
@@ -25,7 +25,7 @@ _PORT_TRIES: Final = 10
 SILENT_S: Final = 10.0
 """Time without an answer of the other machine after which a connection is closed."""
 
-Accept: TypeAlias = Callable[[FrameConnection], None]
+type Accept = Callable[[FrameConnection], None]
 """Takes over a connection. It must set `receive` and `closed` before it returns."""
 
 

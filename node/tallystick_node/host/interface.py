@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
 import grpc
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tallystick_node.storage.state.database import Database
 
 
-Options: TypeAlias = Sequence[tuple[str, int | str]]
+type Options = Sequence[tuple[str, int | str]]
 """Channel arguments of gRPC."""
 
 

@@ -94,7 +94,9 @@ class EmptyNode:
         del endpoints[config.node_id]
         request = JoinRequest(client_endpoint=config.advertise_client, peer_endpoint=config.advertise_peer)
         ask = partial(ask_to_join, self._host, self._local, self._credentials, request)
-        answers = dict(zip(endpoints, await asyncio.gather(*map(ask, endpoints, endpoints.values())), strict=True))
+        answers = dict(
+            zip(endpoints, await asyncio.gather(*map(ask, endpoints, endpoints.values(), strict=False)), strict=True)
+        )
         replies = [answer for answer in answers.values() if isinstance(answer, JoinReply)]
         failures = {peer_id: answer for peer_id, answer in answers.items() if isinstance(answer, str)}
         # The leader may be a member that was added later, and is not listed.

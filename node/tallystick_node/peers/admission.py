@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import grpc
 
@@ -22,8 +22,6 @@ from tallystick_node.peers.identity import (
 from tallystick_node.peers.limits import REMOVED_KEPT
 from tallystick_node.peers.refusals import PeerRefusedError, RefusedCallers
 
-QuestionT = TypeVar("QuestionT")
-AnswerT = TypeVar("AnswerT")
 _SAN_KEY = "x509_subject_alternative_name"
 
 
@@ -90,7 +88,7 @@ class PeerAdmission:
             return PeerRefusedError(Refusal.OTHER_VERSION, too_old(caller.node_id, caller.minor_version, needed))
         return None
 
-    def check(
+    def check[QuestionT, AnswerT](
         self, context: grpc.aio.ServicerContext[QuestionT, AnswerT], *, members_only: bool = True
     ) -> PeerIdentity | PeerRefusedError:
         """Return the caller's identity, or the reason why it is refused."""
@@ -139,7 +137,9 @@ class PeerAdmission:
         return self._check_version(caller)
 
 
-def _metadata(context: grpc.aio.ServicerContext[QuestionT, AnswerT]) -> Sequence[tuple[str, str | bytes]]:
+def _metadata[QuestionT, AnswerT](
+    context: grpc.aio.ServicerContext[QuestionT, AnswerT],
+) -> Sequence[tuple[str, str | bytes]]:
     # gRPC's metadata are pairs, but its type stubs declare a mapping.
     return cast("Sequence[tuple[str, str | bytes]]", context.invocation_metadata() or ())
 

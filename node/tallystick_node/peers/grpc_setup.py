@@ -15,7 +15,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias, cast
+from typing import Final, NamedTuple, cast
 
 import grpc
 
@@ -26,7 +26,7 @@ from tallystick_node.host.interface import Host
 from tallystick_node.peers.identity import certificate_name
 from tallystick_node.peers.limits import KEEPALIVE_S
 
-Options: TypeAlias = tuple[tuple[str, int | str], ...]
+type Options = tuple[tuple[str, int | str], ...]
 
 PEER_SERVICE: Final = "tallystick.peer.v1.PeerService"
 LINK_METHOD: Final = "Link"

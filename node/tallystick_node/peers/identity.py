@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.versions import NEWEST_VERSION
@@ -32,7 +32,7 @@ _INCARNATION_MAX: Final = 2**64 - 1
 _DATA_ID_CHARS: Final = 64
 _MINOR_DIGITS: Final = 6
 
-LogEnd: TypeAlias = tuple[int, int]
+type LogEnd = tuple[int, int]
 """Term and index of the last entry of a log. The log with the greater end has all committed entries of the other."""
 
 

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 from urllib.parse import unquote
 
 import grpc
@@ -28,8 +28,6 @@ from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import NODE_ID_KEY
 from tallystick_node.peers.limits import REFUSED_LOGGED
 
-QuestionT = TypeVar("QuestionT")
-AnswerT = TypeVar("AnswerT")
 DETAILS_KEY: Final = "grpc-status-details-bin"
 
 _REFUSED: Final = (grpc.StatusCode.FAILED_PRECONDITION, Reason.INVALID_REQUEST)
@@ -81,7 +79,7 @@ class PeerRefusedError:
         status = Status(code=code_number, message=self.sentence, details=[detail])
         return ((DETAILS_KEY, status.SerializeToString()),)
 
-    async def abort(self, context: grpc.aio.ServicerContext[QuestionT, AnswerT]) -> NoReturn:
+    async def abort[QuestionT, AnswerT](self, context: grpc.aio.ServicerContext[QuestionT, AnswerT]) -> NoReturn:
         """End the call with this error."""
         await context.abort(self.code, self.sentence, self.trailers)
 
@@ -102,7 +100,7 @@ def refusal_of(error: grpc.aio.AioRpcError) -> Refusal | None:
                 info = ErrorInfo()
                 if details and details[0].Unpack(info) and info.domain == ERROR_DOMAIN:
                     return Refusal(info.metadata["refusal"])
-            except (DecodeError, ValueError):
+            except DecodeError, ValueError:
                 return None
     return None
 
@@ -132,7 +130,7 @@ _STRANGERS: Final = frozenset(
     )
 )
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+type Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class RefusedCallers:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 import grpc
 
@@ -57,10 +56,6 @@ class Incarnations:
         }
 
 
-QuestionT = TypeVar("QuestionT")
-AnswerT = TypeVar("AnswerT")
-
-
 class Stream:
     """An accepted stream. `ended` is set once, when this node ends the stream."""
 
@@ -74,10 +69,7 @@ class Stream:
             self.ended.set_result(why)
 
 
-StreamT = TypeVar("StreamT", bound=Stream)
-
-
-class Streams(Generic[StreamT]):
+class Streams[StreamT: Stream]:
     """Open streams by node id."""
 
     def __init__(self, admission: PeerAdmission, processes: Incarnations) -> None:
@@ -89,7 +81,9 @@ class Streams(Generic[StreamT]):
     def __iter__(self) -> Iterator[StreamT]:
         return iter(list(self._streams.values()))
 
-    def check(self, context: grpc.aio.ServicerContext[QuestionT, AnswerT]) -> PeerIdentity | PeerRefusedError:
+    def check[QuestionT, AnswerT](
+        self, context: grpc.aio.ServicerContext[QuestionT, AnswerT]
+    ) -> PeerIdentity | PeerRefusedError:
         """Return the caller's identity and record its process as the newest, or return the reason for refusing it."""
         checked = self._admission.check(context)
         if isinstance(checked, PeerRefusedError):

@@ -16,7 +16,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import orjson
 
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-EncryptionState: TypeAlias = Literal["off", "on", "waits_for_upgrade", "waits_for_restart", "waits_for_disk_space"]
+type EncryptionState = Literal["off", "on", "waits_for_upgrade", "waits_for_restart", "waits_for_disk_space"]
 _WAITING_REASONS: Final = {
     "waits_for_upgrade": "not all members run a version with encryption: upgrade them, then restart this node",
     "waits_for_disk_space": "the disk has no space for a copy of the largest file: free some, then restart this node",

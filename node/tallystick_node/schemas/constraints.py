@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from tallystick_node.core.json_values import JsonObject, JsonValue, canonical_json
 from tallystick_node.schemas.subschemas import location, target, with_subschemas
@@ -19,7 +19,7 @@ from tallystick_node.schemas.validators import compile_document
 if TYPE_CHECKING:
     from jsonschema_rs import Draft202012Validator
 
-Number: TypeAlias = int | float
+type Number = int | float
 
 TYPES: Final = frozenset(("null", "boolean", "object", "array", "integer", "number", "string"))
 """Types of values. Here, `number` excludes integers, so that each value has exactly one type."""

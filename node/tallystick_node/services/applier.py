@@ -7,7 +7,7 @@ import contextlib
 import heapq
 from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.consensus.entries import decode_entry
@@ -23,7 +23,7 @@ from tallystick_node.storage.errors import DiskFailedError
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.state.database import Database, Entry
 
-Outcomes: TypeAlias = tuple[Outcome, ...]
+type Outcomes = tuple[Outcome, ...]
 """Outcomes of the commands of one proposal."""
 
 

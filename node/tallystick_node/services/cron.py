@@ -31,7 +31,7 @@ def next_time_unix_ms(cron: str, timezone: str, after_unix_ms: int) -> int:
 
     try:
         zone = ZoneInfo(timezone) if timezone.upper() not in ("", "UTC") else UTC
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         text = f"{timezone[:60]!r} is not a time zone; write one such as 'Europe/Berlin'"
         raise Invalid(text, metadata={"field": "timezone"}) from None
     try:

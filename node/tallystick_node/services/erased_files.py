@@ -257,7 +257,7 @@ class ErasedFiles:
     def _read_mark(self) -> int:
         try:
             return int(self._files.read(self._folder / MARK_NAME))
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return 0
 
 

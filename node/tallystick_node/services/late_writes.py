@@ -36,7 +36,7 @@ def may_have_late_writes(database: Database, journal: Journal) -> bool:
     try:
         oldest = _oldest_command(journal, database.applied_index) if erasures.count else None
         return oldest is not None and erasures.is_any_erased_since(oldest.time_unix_ms - ERASED_KEYS_MS)
-    except (DiskFailedError, OSError):
+    except DiskFailedError, OSError:
         return True
 
 

@@ -11,7 +11,7 @@ import enum
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence, Sized
 from dataclasses import dataclass
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from tallystick._rpc.older_nodes import upgrade_needed
 from tallystick.errors import (
@@ -50,9 +50,6 @@ from tallystick_node.encoding.commands import (
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, StorageError
 from tallystick_node.versions import NEWEST_VERSION, Since
-
-Found = TypeVar("Found")
-OutcomeT = TypeVar("OutcomeT")
 
 DEFAULT_PAGE_ITEMS: Final = 100
 """Page size when the caller gives no limit."""
@@ -164,7 +161,7 @@ class ReplicatedLog:
 
     # Writes
 
-    async def submit(
+    async def submit[OutcomeT](
         self, command: Command, timeout_s: float, expected: type[OutcomeT], *, key: str = "", what: str = "this call"
     ) -> OutcomeT:
         """Commit a command, and return its result once this node has applied it.
@@ -182,7 +179,7 @@ class ReplicatedLog:
         (outcome,) = await self.propose(_encode(command, key), timeout_s)
         return unwrap_outcome(outcome, expected)
 
-    async def submit_all(
+    async def submit_all[OutcomeT](
         self, commands: Sequence[tuple[Command, str]], timeout_s: float, expected: type[OutcomeT]
     ) -> list[OutcomeT | Refused]:
         """Commit commands, each with its `key`, in order and in few proposals. Return a result or refusal for each.
@@ -333,7 +330,7 @@ class ReplicatedLog:
             async with asyncio.timeout(timeout_s):
                 if not await self._reaches_soon(position):
                     await self._barrier.wait()  # now this node has applied every position that a client can have seen
-        except (TimeoutError, NoLeader):
+        except TimeoutError, NoLeader:
             message = (
                 f"this node has applied position {self._applier.position}, but position {position} was "
                 "requested; use another node or retry"
@@ -352,7 +349,7 @@ class ReplicatedLog:
             return False
         return True
 
-    def read_or_stop(self, look: Callable[[], Found]) -> Found:
+    def read_or_stop[Found](self, look: Callable[[], Found]) -> Found:
         """Return the result of a query; stop the node if the query fails because of damage or the disk.
 
         Raises:
@@ -364,14 +361,14 @@ class ReplicatedLog:
         except (DatabaseDamagedError, DiskFailedError) as error:
             raise self.stop_for_damage(error) from error
 
-    async def read_or_stop_async(self, look: Callable[[], Awaitable[Found]]) -> Found:
+    async def read_or_stop_async[Found](self, look: Callable[[], Awaitable[Found]]) -> Found:
         """Await a query that yields to the event loop; errors as in `read_or_stop`."""
         try:
             return await look()
         except (DatabaseDamagedError, DiskFailedError) as error:
             raise self.stop_for_damage(error) from error
 
-    async def read_in_steps(self, search: Generator[object, None, Found]) -> Found:
+    async def read_in_steps[Found](self, search: Generator[object, None, Found]) -> Found:
         """Return the result of a long query. Other tasks run whenever it yields. Errors are as in `read_or_stop`."""
         with contextlib.closing(search):
             while True:
@@ -435,7 +432,7 @@ def other_history(seen: tuple[int, int], newest: tuple[int, int]) -> Compacted:
     )
 
 
-def unwrap_outcome(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
+def unwrap_outcome[OutcomeT](outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
     """Return the outcome, or raise it if it is a refusal."""
     if isinstance(outcome, Refusal):
         raise error_for(outcome.reason, outcome.message, outcome.metadata)
@@ -444,7 +441,7 @@ def unwrap_outcome(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
     return outcome
 
 
-def result_or_refusal(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT | Refused:
+def result_or_refusal[OutcomeT](outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT | Refused:
     """Return the outcome, or the error for it if it is a refusal."""
     try:
         return unwrap_outcome(outcome, expected)

@@ -32,7 +32,6 @@ from tallystick_node.core.types import STATE_KIND, LogRecord, Refusal, Target
 from tallystick_node.encoding.commands import batch_commands, encode_request
 from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.replicated_log import (
-    OutcomeT,
     ReplicatedLog,
     deadline_in,
     remaining_s,
@@ -136,7 +135,7 @@ class SchemaChecks:
         check = partial(self._checked_step, command, key)
         return await self._submit([command.target], check, timeout_s, StepResult, key)
 
-    async def _submit(
+    async def _submit[OutcomeT](
         self,
         targets: Iterable[Target],
         check: Callable[[], Command],
@@ -386,6 +385,6 @@ def is_unchecked(outcome: object) -> bool:
     return isinstance(outcome, (Refusal, Refused)) and schemas.UNCHECKED in outcome.metadata
 
 
-def before_unchecked(outcomes: Iterable[OutcomeT]) -> list[OutcomeT]:
+def before_unchecked[OutcomeT](outcomes: Iterable[OutcomeT]) -> list[OutcomeT]:
     """Return the outcomes up to the first unchecked one. That command and all later ones must be proposed again."""
     return list(takewhile(lambda outcome: not is_unchecked(outcome), outcomes))

@@ -15,7 +15,6 @@ import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import TypeAlias, TypeVar
 
 from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import questions_prefix
@@ -38,12 +37,10 @@ from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.storage.pages import NameRange, Page, take_page
 from tallystick_node.storage.state.queries import Head, StateQueries
 
-ItemT = TypeVar("ItemT")
-
-Rights: TypeAlias = Callable[[], Permissions | None]
+type Rights = Callable[[], Permissions | None]
 """Returns the caller's rights at this moment, or None if no rules are enforced."""
 
-Narrow: TypeAlias = Callable[[NameRange], NameRange]
+type Narrow = Callable[[NameRange], NameRange]
 """Returns the first visible part of a range. All names before its end are dealt with; it may be empty."""
 
 
@@ -51,7 +48,7 @@ def unrestricted() -> None:
     """The `Rights` of a caller to whom no rules apply."""
 
 
-async def visible_page(
+async def visible_page[ItemT](
     log: ReplicatedLog,
     prefix: str,
     after: str,

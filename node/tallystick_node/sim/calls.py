@@ -9,15 +9,13 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 import grpc
 
 from tallystick_node.sim.frames import CANCEL, CREDIT, DATA, END, HALF, OPEN, Intake, Window
 from tallystick_node.sim.network import Frame
 
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 Metadata = Sequence[tuple[str, str | bytes]]
 
 _EOF: Final[object] = getattr(grpc.aio, "EOF")  # noqa: B009 - its stubs do not know it
@@ -50,7 +48,7 @@ class Calls(Protocol):
         """Remove a call that has ended."""
 
 
-class Method(Generic[RequestT, ResponseT]):
+class Method[RequestT, ResponseT]:
     """Multi-callable: creates calls of one method."""
 
     def __init__(
@@ -82,7 +80,7 @@ class Method(Generic[RequestT, ResponseT]):
         return call
 
 
-class Call(Generic[RequestT, ResponseT]):
+class Call[RequestT, ResponseT]:
     """Call of any kind."""
 
     def __init__(

@@ -39,7 +39,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from tallystick.testing.cluster_status import wait_caught_up
 from tallystick.testing.timeline import Timeline
@@ -57,8 +57,6 @@ from tallystick_node.sim.node_logs import NodeLogs
 from tallystick_node.sim.tcp import SimTCP
 from tallystick_node.sim.time_limit import DefaultSeconds, TimeLimit
 from tallystick_node.sim.trace import Trace
-
-T = TypeVar("T")
 
 NODES_MAX: Final = 9
 WITHIN_S: Final[float] = DefaultSeconds(3600.0)
@@ -182,7 +180,7 @@ class SimCluster(Clients):
             if self.folder is not None:
                 shutil.rmtree(self.folder, ignore_errors=True)
 
-    def run(self, scenario: Callable[[SimCluster], Awaitable[T]], *, within_s: float = WITHIN_S) -> T:
+    def run[T](self, scenario: Callable[[SimCluster], Awaitable[T]], *, within_s: float = WITHIN_S) -> T:
         """Run a scenario to its end. The first call starts the nodes and waits for a leader.
 
         An error has the timeline's report as a note: the seed, the faults, the clients' calls and the nodes' logs.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import permutations, product
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from tallystick.testing.fail_next import FailNext
 from tallystick.testing.link_rules import Partitioned
@@ -21,7 +21,7 @@ from tallystick_node.sim.trace import Trace
 OBSERVER: Final = "observer"
 """Place of the client that asks the nodes for their status; no fault concerns it."""
 
-Link: TypeAlias = tuple[str, str]
+type Link = tuple[str, str]
 
 _UNTIL_MENDED: Final = object()
 """Cause of a cut that no `partitioned` block ends."""
@@ -247,7 +247,7 @@ def _text(groups: Sequence[Collection[str]]) -> str:
 class Done:
     """Awaitable of something that has happened already. Awaiting it is optional, and lets no other task run."""
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from ()
 
 

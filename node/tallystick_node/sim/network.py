@@ -14,7 +14,7 @@ import contextvars
 import random
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Protocol, TypeAlias, cast
+from typing import Final, Protocol, cast
 
 from tallystick_node.sim.loop import SimLoop, current_process
 from tallystick_node.sim.trace import Trace
@@ -33,7 +33,7 @@ RESET: Final = "reset"
 _AGAIN_S: Final = 0.2
 """Maximum time until TCP retransmits delayed data after the end of a cut."""
 
-Frame: TypeAlias = tuple[object, ...]
+type Frame = tuple[object, ...]
 """Unit of transmission. The first element is its kind, the last its size in bytes."""
 
 

@@ -8,11 +8,9 @@ import itertools
 import linecache
 from collections.abc import Awaitable, Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tallystick_node.sim.loop import Deadlock, ScheduledCall, SimLoop
-
-T = TypeVar("T")
 
 TASKS_SHOWN: Final = 20
 """Maximum number of places in a report. Tasks that wait at the same place count once."""
@@ -38,7 +36,7 @@ class TimeLimit:
         self.timer: ScheduledCall | None = None
         self.is_default = True
 
-    def run(self, scenario: Callable[[], Awaitable[T]], within_s: float) -> T:
+    def run[T](self, scenario: Callable[[], Awaitable[T]], within_s: float) -> T:
         """Run the loop until the scenario has ended.
 
         Raises:
@@ -52,7 +50,7 @@ class TimeLimit:
             error.add_note(_describe_waiting(self._loop.tasks_outside_nodes()))
             raise
 
-    async def _limited(self, scenario: Callable[[], Awaitable[T]], within_s: float) -> T:
+    async def _limited[T](self, scenario: Callable[[], Awaitable[T]], within_s: float) -> T:
         began_s = self._loop.now_s
         try:
             async with asyncio.timeout(within_s) as timeout:

@@ -125,7 +125,7 @@ class SimWorker:
             self._on_answer(ready)
             if self._handler is not None:
                 await self._answer_all()
-        except (DatabaseDamagedError, DiskFailedError, DiskFullError):
+        except DatabaseDamagedError, DiskFailedError, DiskFullError:
             self._end(1)
         else:
             self._end(0)

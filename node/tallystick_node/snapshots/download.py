@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc
 
@@ -32,10 +32,10 @@ from tallystick_node.storage.encryption.data_keys import FileKey
 from tallystick_node.storage.encryption.database_keys import keys_for
 from tallystick_node.storage.files import AppendFile, FileSystem, RealFiles
 
-Progress: TypeAlias = Callable[[int, int], None]
+type Progress = Callable[[int, int], None]
 """Called on the event loop after each part, with the received and the total bytes."""
 
-_Call: TypeAlias = grpc.aio.UnaryStreamCall[SnapshotRequest, bytes]
+type _Call = grpc.aio.UnaryStreamCall[SnapshotRequest, bytes]
 
 
 class SnapshotError(Exception):

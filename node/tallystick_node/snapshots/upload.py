@@ -14,7 +14,7 @@ import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc
 
@@ -39,7 +39,7 @@ from tallystick_node.storage.files import FileSystem, RealFiles
 
 _log: Final = logging.getLogger(__name__)
 
-_Context: TypeAlias = grpc.aio.ServicerContext[SnapshotRequest, bytes]
+type _Context = grpc.aio.ServicerContext[SnapshotRequest, bytes]
 
 
 def _cannot_read_encrypted(node_id: str) -> PeerRefusedError:
@@ -164,7 +164,7 @@ class SnapshotServer:
         _log.info("sent a copy of the state to a peer", extra={"event": "snapshot_sent", **about})
         return None
 
-    async def _parts(self, file: StateCopy) -> AsyncGenerator[bytes, None]:
+    async def _parts(self, file: StateCopy) -> AsyncGenerator[bytes]:
         """Yield all encoded parts. Each is created on a thread, so that other tasks can run."""
         cutter, offset = PartEncoder(), 0
         yield cutter.head(file.index, file.term, file.size_bytes, file.key)

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import zlib
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from tallystick_node.storage.errors import DatabaseDamagedError
 
-Column: TypeAlias = int | float | str | bytes | None
+type Column = int | float | str | bytes | None
 """Type of a value from SQLite. It is a float only if the database is damaged."""
 
 

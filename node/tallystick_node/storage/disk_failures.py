@@ -102,7 +102,7 @@ def _is_valid(path: Path) -> bool:
             connection = sqlcipher.connect(uri, raw_key(key), uri=True)
         with contextlib.closing(connection):
             return connection.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
-    except (failure, UnicodeDecodeError, OSError, KeysError):
+    except failure, UnicodeDecodeError, OSError, KeysError:
         return False
 
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
-
-ItemT = TypeVar("ItemT")
+from typing import Final, NamedTuple
 
 AFTER_ANY_NAME: Final = "\x7f"
 """Sorts after every character that a name may contain."""
@@ -42,14 +40,16 @@ ALL_NAMES: Final = NameRange()
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[ItemT]):
+class Page[ItemT]:
     """Some items in order. `more` is True if further items follow."""
 
     items: list[ItemT]
     more: bool
 
 
-def take_page(items: Iterable[ItemT], limit: int, max_bytes: int, size_of: Callable[[ItemT], int]) -> Page[ItemT]:
+def take_page[ItemT](
+    items: Iterable[ItemT], limit: int, max_bytes: int, size_of: Callable[[ItemT], int]
+) -> Page[ItemT]:
     """Return the first items as a page. Reads at most one item more than it returns."""
     page: list[ItemT] = []
     size_bytes = 0

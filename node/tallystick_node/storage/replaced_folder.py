@@ -49,7 +49,7 @@ def replaced_data_id(files: FileSystem, folder: Path) -> str:
     """Return the id of the folder that was replaced last, or an empty string."""
     try:
         found: object = json.loads(files.read(folder / REPLACED_NAME))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return ""
     return str(found.get("data_id", "")) if isinstance(found, dict) else ""
 

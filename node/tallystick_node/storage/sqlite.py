@@ -15,7 +15,7 @@ import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol
 
 from tallystick._encryption import sqlcipher
 from tallystick._os.private_files import make_private
@@ -24,10 +24,10 @@ from tallystick_node.storage.disk_failures import disk_error
 from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError
 
-Row: TypeAlias = tuple[Any, ...]
+type Row = tuple[Any, ...]
 """A row from sqlite3. The tables are STRICT, so its types are those of the schema."""
 
-Value: TypeAlias = int | str | bytes | None
+type Value = int | str | bytes | None
 
 MAX_INTEGER: Final = 2**63 - 1
 """The largest integer in a column."""
@@ -190,7 +190,7 @@ class SqliteConnection:
         rows = self.rows(statement, values)
         return rows[0] if rows else None
 
-    def each(self, statement: str, values: tuple[Value, ...] = ()) -> Generator[Row, None, None]:
+    def each(self, statement: str, values: tuple[Value, ...] = ()) -> Generator[Row]:
         """Yield the rows one by one. The caller must read it to the end or close it."""
         self.prepare()
         try:
@@ -301,11 +301,8 @@ class Closable(Protocol):
         ...
 
 
-ClosableT = TypeVar("ClosableT", bound=Closable)
-
-
 @contextmanager
-def close_on_error(opened: ClosableT) -> Iterator[ClosableT]:
+def close_on_error[ClosableT: Closable](opened: ClosableT) -> Iterator[ClosableT]:
     """Close the object if the block raises. Otherwise the caller of the block has to close it.
 
     Example:

@@ -203,7 +203,7 @@ class Metrics:
             try:
                 async with asyncio.timeout(_DESCRIBE_S):
                     size = (await self._contexts.described(record)).size
-            except (TallystickError, TimeoutError):
+            except TallystickError, TimeoutError:
                 return  # the worker is down or busy; return what was collected
             values = [int(getattr(size, name)) for name in _DOCUMENT]
             yield _Figures(record, values, self._hub.audience.of(guid))

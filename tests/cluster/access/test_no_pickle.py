@@ -49,7 +49,7 @@ def _pickle_length(data: bytes) -> int:
     try:
         for _ in pickletools.genops(stream):
             pass
-    except (ValueError, IndexError, UnicodeError):
+    except ValueError, IndexError, UnicodeError:
         return 0
     return stream.tell()
 

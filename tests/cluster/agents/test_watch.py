@@ -18,7 +18,7 @@ Seen = tuple[str, int, int]
 """Agent, seq and position of a mutation."""
 
 
-async def _collect(events: AsyncGenerator[Event, None], seen: list[Seen]) -> None:
+async def _collect(events: AsyncGenerator[Event], seen: list[Seen]) -> None:
     async with aclosing(events):
         async for event in events:
             assert isinstance(event, MutationEvent)
@@ -26,7 +26,7 @@ async def _collect(events: AsyncGenerator[Event, None], seen: list[Seen]) -> Non
 
 
 @asynccontextmanager
-async def _watching(*watches: AsyncGenerator[Event, None]) -> AsyncGenerator[list[list[Seen]], None]:
+async def _watching(*watches: AsyncGenerator[Event]) -> AsyncGenerator[list[list[Seen]]]:
     """Collects what each watch yields while the body runs."""
     seen: list[list[Seen]] = [[] for _ in watches]
     tasks = [asyncio.create_task(_collect(watch, mine)) for watch, mine in zip(watches, seen, strict=True)]

@@ -161,7 +161,7 @@ def _runs(pid: str) -> bool:
     """A zombie runs no more: its parent is gone, whoever inherited it will reap it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

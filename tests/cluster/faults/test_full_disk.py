@@ -41,7 +41,7 @@ async def _written(client: Client, number: int) -> bool:
     """One write of a known number; whether it was acknowledged."""
     try:
         await client.agent("x").append(ops.append("/numbers", number), idempotency_key=f"n{number}", timeout_s=3.0)
-    except (Unavailable, Undecided):  # no room, or, where nobody has any, nobody to lead
+    except Unavailable, Undecided:  # no room, or, where nobody has any, nobody to lead
         return False
     return True
 

@@ -15,7 +15,7 @@ import signal
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import TracebackType
-from typing import Final, Self, TypeAlias
+from typing import Final, Self
 
 import grpc
 from pycrdt import Doc, Map
@@ -28,7 +28,7 @@ from tests.cluster.harness.raw_grpc import raw_channel
 WAIT_S: Final = 60.0
 LOCAL, QUORUM = context_pb2.ACK_LEVEL_LOCAL, context_pb2.ACK_LEVEL_QUORUM
 
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[context_pb2.SyncRequest, context_pb2.SyncResponse]"
+type _Call = grpc.aio.StreamStreamCall[context_pb2.SyncRequest, context_pb2.SyncResponse]
 
 
 class Replica:

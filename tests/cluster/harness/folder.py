@@ -58,7 +58,7 @@ class Store:
         """Kills the node, if one runs; whether it did."""
         try:
             os.kill(self.node_pid(), signal.SIGKILL)
-        except (FileNotFoundError, ProcessLookupError, IndexError):
+        except FileNotFoundError, ProcessLookupError, IndexError:
             return False
         return True
 

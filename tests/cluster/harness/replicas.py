@@ -13,7 +13,7 @@ import json
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import grpc
 import pycrdt
@@ -29,7 +29,7 @@ QUORUM: Final = context_pb2.ACK_LEVEL_QUORUM
 DEADLINE_S: Final = 60.0
 NAMESPACE: Final = "demo"
 
-Document: TypeAlias = "pycrdt.Doc[Any]"  # its type argument says nothing of its roots
+type Document = pycrdt.Doc[Any]  # its type argument says nothing of its roots
 
 
 def ref(name: str) -> context_pb2.ContextRef:

@@ -188,7 +188,6 @@ async def test_one_of_three_nodes_is_left_and_makes_a_new_cluster(tmp_path: Path
 
 async def test_folders_of_the_released_version_are_restored(tmp_path: Path) -> None:
     with tarfile.open(RELEASED / "data.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         archive.extractall(tmp_path)  # noqa: S202 - the filter is set above
     expected = json.loads((RELEASED / "expected.json").read_text())
     for folder, namespace in (("backup", "early.1:a_b@c-d"), ("c", "work")):  # c was killed, its journal is ahead

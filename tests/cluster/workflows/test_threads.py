@@ -213,7 +213,7 @@ def unlucky_download(port):
 def download_or_fallback(agent, port):
     try:
         unlucky_download(port)
-    except (futures.CancelledError, tallystick.Unavailable):
+    except futures.CancelledError, tallystick.Unavailable:
         agent.sleep(0.3)
     return "fallback"
 

@@ -36,7 +36,7 @@ async def rerun(agent, second, timeout_s):
     try:
         async with asyncio.timeout(timeout_s):
             await run_graph(agent, deployed.graph, {"log": ["first"]}, model_calls={"attempts": 1})
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         await agent.sleep(60)  # The rerun then knows of the first turn only from a replay.
     world.is_down = False
     await run_graph(agent, deployed.graph, {"log": [second]})

@@ -86,7 +86,7 @@ class Administrator:
                 await client.agent(guest).append(ops.increment("/n"), cause=cause)
         except Denied:
             self._records.denied.add(cause)
-        except (Unavailable, Undecided):
+        except Unavailable, Undecided:
             return
         else:
             self._records.written.add(cause)

@@ -14,7 +14,7 @@ import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick import (
     Agent,
@@ -43,7 +43,7 @@ PAUSE_S: Final = 0.15
 _NAMED_AFTER: Final = 0.4
 """Share of forks after which the parent gets a checkpoint that the branch must not have."""
 
-Name: TypeAlias = tuple[str, str]
+type Name = tuple[str, str]
 """Agent and branch."""
 
 

@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick import CausalRelation, Client, Consistency, DecidedMutation, LogPoint, Observed, ObservedLog
 from tallystick.errors import TallystickError, Unavailable
@@ -25,7 +25,7 @@ _COMPARED: Final = 30
 _NAMESPACE: Final = "demo"
 _CALL_S: Final = 4.0
 
-Read: TypeAlias = dict[str, int]
+type Read = dict[str, int]
 """Newest seq by agent."""
 
 

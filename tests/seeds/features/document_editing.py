@@ -161,7 +161,7 @@ class Editor:
             try:
                 async with client.context(NAME, create=False, timeout_s=CALL_S) as context:
                     await self.edit(context, min(ends_s, self._cluster.now_s + self._rng.uniform(1.0, 15.0)))
-            except (NotFound, Unavailable):
+            except NotFound, Unavailable:
                 await asyncio.sleep(self._rng.expovariate(1 / PAUSE_S))
             self._pending.clear()
 
@@ -236,7 +236,7 @@ class Editor:
         name, contained = f"{self._name}-{self._count}", self._contained(context)
         try:
             await context.save_version(name, timeout_s=FLUSH_S)
-        except (Unavailable, Undecided, Refused):  # a retry may find a version of an earlier attempt with other content
+        except Unavailable, Undecided, Refused:  # a retry may find a version of an earlier attempt with other content
             return
         self.records.versions[name] = contained
 
@@ -261,7 +261,7 @@ class Editor:
                 seen = elements(context.to_json())
                 if context.guid != cursor.guid:
                     return
-        except (NotFound, Unavailable):
+        except NotFound, Unavailable:
             return
         for edit in edits:
             if _must_be_there(edit, records) and not seen[edit]:

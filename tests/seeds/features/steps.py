@@ -67,7 +67,7 @@ class StepClient:
             try:
                 act = self._rng.choices((self._step, self._turn, self._meddle), (4, 2, 2))[0]
                 await act(agent)
-            except (TallystickError, _Failed, _DiedError):
+            except TallystickError, _Failed, _DiedError:
                 continue
 
     async def _turn(self, agent: Agent) -> None:

@@ -12,7 +12,7 @@ import asyncio
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick import (
     JSON,
@@ -39,7 +39,7 @@ PAYERS: Final = 2
 PAUSE_S: Final = 0.3
 """Average time between two operations of a client."""
 
-Parts: TypeAlias = dict[str, list[Operation]]
+type Parts = dict[str, list[Operation]]
 """Operations of a payment, by agent."""
 
 _BEGIN_KEY: Final = "begin"
@@ -130,7 +130,7 @@ class TransferClient:
             parts[purses[-1]].append(ops.delete("/missing"))
         try:
             done = await self._send(payment, parts, heads)
-        except (Refused, Unavailable):
+        except Refused, Unavailable:
             self._records.not_paid.add(payment)
             raise
         except Undecided:

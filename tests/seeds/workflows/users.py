@@ -10,13 +10,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tallystick import Client, NotFound, OutputEvent, Question, RunHandle, RunInfo, RunStatus
 from tallystick.errors import Conflict, StaleOwner, Unavailable, Undecided
 from tests.seeds.workflows.jobs import FOREVER_S, RELAYED, Fact, job, relay, tick
-
-T = TypeVar("T")
 
 NAMESPACE: Final = "workflows"
 MAILED: Final = ("mailed-0", "mailed-1", "mailed-2")
@@ -85,7 +83,7 @@ class Stuck(Exception):
     """Something does not end, although the cluster and the workers are healthy."""
 
 
-async def answered(call: Callable[[], Awaitable[T]]) -> T:
+async def answered[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call until the cluster answers it."""
     while True:
         with suppress(Unavailable, Undecided):

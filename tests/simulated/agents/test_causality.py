@@ -272,7 +272,7 @@ def test_a_transaction_of_many_is_not_too_large_by_what_it_carries() -> None:
     run(scenario)
 
 
-async def first(changes: AsyncGenerator[Changes, None]) -> Changes:
+async def first(changes: AsyncGenerator[Changes]) -> Changes:
     async with asyncio.timeout(20):
         return await anext(changes)
 

@@ -72,7 +72,7 @@ def test_no_method_fails_with_another_error() -> None:
                     tried.append(place)
                     try:
                         await asyncio.wait_for(finish(method(*bound.args, **bound.kwargs)), 5)
-                    except (TallystickError, TimeoutError):
+                    except TallystickError, TimeoutError:
                         pass
                     except (UnicodeError, TypeError) as error:
                         wrong.append(f"{place}: {error!r}")

@@ -7,7 +7,6 @@ import contextlib
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -28,8 +27,6 @@ from tallystick.outbox import Fate, Outbox, ReconcileReport
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.stored_entries import StoredEntries
 from tallystick.testing import SimCluster
-
-T = TypeVar("T")
 
 
 def run(scenario: Callable[[SimCluster], Awaitable[None]], seed: int = 1) -> None:
@@ -527,7 +524,7 @@ class Dying:
         self.left = -1
         run_on_file, send = StoredEntries.run, LogClient.send
 
-        async def dying_run(entries: StoredEntries, work: Callable[[], T]) -> T:
+        async def dying_run[T](entries: StoredEntries, work: Callable[[], T]) -> T:
             self.step()
             done = await run_on_file(entries, work)
             self.step()

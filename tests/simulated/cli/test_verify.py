@@ -65,7 +65,7 @@ def test_a_node_that_goes_meanwhile_is_named_and_is_no_damage(monkeypatch: pytes
             await filled(client)
             real = Agent.branches
 
-            async def branches(agent: Agent) -> AsyncGenerator[BranchInfo, None]:
+            async def branches(agent: Agent) -> AsyncGenerator[BranchInfo]:
                 if agent.name == "bob":
                     await cluster.stop("c")
                 async for branch in real(agent):
@@ -89,7 +89,7 @@ def test_an_agent_that_is_deleted_meanwhile_is_no_damage(
             real = getattr(Agent, when)
             is_deleted = False
 
-            async def late(agent: Agent, **options: object) -> AsyncGenerator[object, None]:
+            async def late(agent: Agent, **options: object) -> AsyncGenerator[object]:
                 nonlocal is_deleted
                 if agent.name == "ann" and not is_deleted:
                     is_deleted = True

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick import JSON, Agent, Client, Schema, ops
 from tallystick.schemas import Upcaster, upcaster
 from tallystick.testing import SimCluster
-
-T = TypeVar("T")
 
 PLANS: Final = "state of planner-"
 
@@ -43,7 +41,7 @@ def iter_list(value: list[str]) -> list[str]:
 BY_NUMBER: Final[Upcaster] = upcaster(PLANS, from_version=1)(_by_number)
 
 
-def run(scenario: Callable[[SimCluster], Awaitable[T]], *, nodes: int = 1, seed: int = 1) -> T:
+def run[T](scenario: Callable[[SimCluster], Awaitable[T]], *, nodes: int = 1, seed: int = 1) -> T:
     """Runs it on so many nodes."""
     with SimCluster(nodes=nodes, seed=seed) as cluster:
         return cluster.run(scenario)

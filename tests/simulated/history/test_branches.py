@@ -22,7 +22,7 @@ from tallystick import (
     StaleOwner,
     ops,
 )
-from tallystick._rpc.calls import AnswerT, Method, RequestT
+from tallystick._rpc.calls import Answer, Method
 from tallystick.testing import SimCluster
 from tallystick.v1 import branch_pb2, common_pb2
 
@@ -262,7 +262,7 @@ def test_who_watches_an_agent_sees_its_branches() -> None:
 
 def test_requests_that_break_a_rule() -> None:
     async def scenario(client: Client, agent: Agent) -> None:
-        async def refused(method: Method[RequestT, AnswerT], request: RequestT) -> Reason:
+        async def refused[RequestT, AnswerT: Answer](method: Method[RequestT, AnswerT], request: RequestT) -> Reason:
             with pytest.raises(Refused) as caught:
                 await client._calls.write(method, request, key="", timeout_s=None)
             return caught.value.reason

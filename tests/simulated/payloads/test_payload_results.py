@@ -6,7 +6,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -26,7 +25,6 @@ from tallystick import (
 from tallystick.runs import large_results
 from tallystick.testing import SimCluster
 
-T = TypeVar("T")
 LARGE = {"text": "x" * large_results.INLINE_BYTES}
 CONTENT = random.Random(5).randbytes(900_000)
 
@@ -165,7 +163,7 @@ def test_a_result_that_looks_like_a_stand_in_is_what_it_is() -> None:
 def test_put_and_got_while_nodes_are_killed() -> None:
     content = random.Random(8).randbytes(6_000_000)
 
-    async def in_flight(work: Callable[[Callable[[PayloadProgress], None]], Awaitable[T]]) -> asyncio.Task[T]:
+    async def in_flight[T](work: Callable[[Callable[[PayloadProgress], None]], Awaitable[T]]) -> asyncio.Task[T]:
         """Work that has begun."""
         begun = asyncio.Event()
 

@@ -36,7 +36,7 @@ async def answered(call):
     while True:
         try:
             return await call()
-        except (Unavailable, Undecided):
+        except Unavailable, Undecided:
             await asyncio.sleep(0.2)
 
 

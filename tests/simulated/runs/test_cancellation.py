@@ -7,7 +7,7 @@ import itertools
 import types
 from collections.abc import Awaitable, Callable, Container, Coroutine, Generator
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
@@ -18,10 +18,10 @@ from tallystick.testing import SimCluster
 TTL_S = 600.0
 SOON_S = 1.0
 
-Mark: TypeAlias = Callable[[], None]
-Use: TypeAlias = Callable[[Client, str, Mark], Coroutine[Any, Any, object]]
+type Mark = Callable[[], None]
+type Use = Callable[[Client, str, Mark], Coroutine[Any, Any, object]]
 """Uses the agent of this name, and marks the point from which it is cancelled."""
-Check: TypeAlias = Callable[[Client, str], Awaitable[None]]
+type Check = Callable[[Client, str], Awaitable[None]]
 
 
 def run(scenario: Callable[[SimCluster], Awaitable[None]], *, contexts: bool = False) -> None:
@@ -125,7 +125,7 @@ def test_a_pause_ends(times: int) -> None:
 
 
 @types.coroutine
-def cancelled_at(points: Container[int], work: Coroutine[Any, Any, object]) -> Generator[object, None, None]:
+def cancelled_at(points: Container[int], work: Coroutine[Any, Any, object]) -> Generator[object]:
     """Run a coroutine, and cancel its task where it waits for the n-th time."""
     task, error = asyncio.current_task(), None
     assert task is not None

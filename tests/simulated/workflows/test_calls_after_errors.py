@@ -536,7 +536,7 @@ FORMS = {
 async def pays_somehow(agent, form):
     try:
         await FORMS[form][0]()
-    except (OSError, ValueError, ExceptionGroup):
+    except OSError, ValueError, ExceptionGroup:
         await FORMS[form][1]()
 
 

@@ -39,7 +39,7 @@ async def test_the_time_limit_in_a_step_is_the_same_error_in_a_replay(cluster, c
         with pytest.raises(TimeoutError) as caught:
             await run.result()
     assert (await run.info()).error == "TimeoutError: "
-    assert happened == [type(caught.value.__cause__)]  # `asyncio.timeout` has a cause from Python 3.11.3 on.
+    assert happened == [type(caught.value.__cause__)]
 
 
 @dataclass(frozen=True)

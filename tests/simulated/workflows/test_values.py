@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pytest
@@ -25,7 +25,7 @@ from tallystick_node.cli.json_input import read_argument
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_status, simulated
-from tests.support.typed_values import BERLIN, NEWER, NOON, Box, Change, Choice, Move, Order, Price, T, types_of
+from tests.support.typed_values import BERLIN, NEWER, NOON, Box, Change, Choice, Move, Order, Price, types_of
 
 Things = tuple[Change, Price, Order, Choice, datetime, str]
 
@@ -285,7 +285,7 @@ class Paid(Event):
 
 
 @dataclass
-class Envelope(Generic[T]):
+class Envelope[T]:
     content: T
 
 

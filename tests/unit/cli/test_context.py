@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import click
 import grpc
@@ -25,7 +25,7 @@ from tallystick_node.cli.context.arguments import parse_at
 EVIL: Final = "\x1b[31mred\u202e"
 WAIT_S: Final = 30.0
 
-_Any: TypeAlias = "grpc.aio.ServicerContext[object, object]"
+type _Any = grpc.aio.ServicerContext[object, object]
 
 
 class Node(context_pb2_grpc.ContextServiceServicer):

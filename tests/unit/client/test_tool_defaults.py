@@ -26,7 +26,7 @@ class Cheque(BaseModel):
 
 
 class Split(BaseModel):
-    parts: list["Split"]
+    parts: list[Split]
     fee: int = 4
 
 

@@ -37,7 +37,7 @@ def _pickles(found: bytes) -> list[bytes]:
 def _is_pickle(found: bytes) -> bool:
     try:
         return any(opcode.name == "STOP" for opcode, _, _ in pickletools.genops(found))
-    except (ValueError, IndexError, UnicodeError):
+    except ValueError, IndexError, UnicodeError:
         return False
 
 

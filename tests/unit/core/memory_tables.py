@@ -129,7 +129,7 @@ class MemorySteps:
     def save(self, log_number: int, record: StepRecord) -> None:
         self.attempts[log_number, record.name, record.attempt] = record
 
-    def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord, None, None]:
+    def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord]:
         return (self.attempts[at] for at in sorted(self.attempts) if at[0] == log_number and at[1].startswith(prefix))
 
     def remove(self, log_number: int, names: Sequence[str]) -> None:

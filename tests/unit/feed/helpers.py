@@ -87,7 +87,7 @@ def apply(history: MemoryHistory, feed: Feed, *events: Event) -> None:
     feed.publish(events, history.position)
 
 
-async def next_batch(watch: AsyncGenerator[Batch, None]) -> Batch:
+async def next_batch(watch: AsyncGenerator[Batch]) -> Batch:
     """The next batch, or a failed test."""
     return await asyncio.wait_for(anext(watch), DEADLINE_S)
 

@@ -7,12 +7,10 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 _REPLACEMENTS: Final = 1000
 """An edit records at most this many."""
-
-_T = TypeVar("_T")
 
 
 @dataclass
@@ -63,14 +61,14 @@ class EditRecord:
 RECORD: Final[ContextVar[EditRecord | None]] = ContextVar("tallystick_edit_record", default=None)
 
 
-def handed_out(root: str, value: _T) -> _T:
+def handed_out[T](root: str, value: T) -> T:
     """Record that the program gets a copy of a value in a root, and return that copy."""
     if (record := RECORD.get()) and isinstance(value, list | dict):
         record.copies.append((root, value, deepcopy(value)))
     return was_read(root, value)
 
 
-def was_read(root: str, value: _T) -> _T:
+def was_read[T](root: str, value: T) -> T:
     """Record that the program gets some of a root's content, and return that value."""
     if record := RECORD.get():
         record.read_roots.add(root)

@@ -210,5 +210,5 @@ def _exact_sum(numbers: Iterable[float]) -> float:
 def _is_element(text: str) -> bool:
     try:
         return text[:1] not in ("", "[", "{") and not isinstance(json.loads(text), list | dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from typing import ClassVar, Final, Generic, Protocol, TypeAlias, cast
+from typing import ClassVar, Final, Protocol, cast
 
 import orjson
 import pycrdt
@@ -26,7 +26,7 @@ import pycrdt
 from tallystick._model.json import JSON
 from tallystick._model.root_names import check_root_name
 from tallystick.contexts import typed_document
-from tallystick.contexts.typed_document import GroupOf, KeyIndex, RootT, SharedType, holds_characters, peek_root
+from tallystick.contexts.typed_document import GroupOf, KeyIndex, SharedType, holds_characters, peek_root
 from tallystick.contexts.views.kinds import RESERVED, Kind, kinds_of, needs_exact_read, root_key
 from tallystick.contexts.views.values import Value, read_value
 from tallystick.errors import Invalid, Reason
@@ -41,7 +41,7 @@ MapRoot = pycrdt.Map[object]
 ListRoot = pycrdt.Array[object]
 TextRoot = pycrdt.Text
 
-RootType: TypeAlias = "type[MapRoot] | type[ListRoot] | type[TextRoot]"
+type RootType = type[MapRoot] | type[ListRoot] | type[TextRoot]
 
 TYPES: Final[Mapping[Kind, RootType]] = {
     Kind.MAP: pycrdt.Map,
@@ -54,7 +54,7 @@ TYPES: Final[Mapping[Kind, RootType]] = {
 }
 """The pycrdt type of each kind."""
 
-Document: TypeAlias = "pycrdt.Doc[SharedType]"
+type Document = pycrdt.Doc[SharedType]
 
 
 class ReplicaAccess(Protocol):
@@ -203,7 +203,7 @@ def has_characters(doc: Document, name: str) -> bool:
     return doc.holds_characters(name) if isinstance(doc, typed_document.Document) else holds_characters(doc, name)
 
 
-class View(Generic[RootT]):
+class View[RootT: (pycrdt.Map[object], pycrdt.Array[object], pycrdt.Text)]:
     """A root of a context, as one kind. Created by the context. It stays valid when the document is replaced."""
 
     kind: ClassVar[Kind]

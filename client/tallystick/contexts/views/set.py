@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, MutableSet
-from typing import TypeAlias, TypeGuard, TypeVar
+from typing import TypeAlias, TypeGuard
 
 from tallystick.contexts.views.kinds import Kind, element_key, element_of, element_text, set_elements
 from tallystick.contexts.views.root import MapRoot, View
@@ -18,8 +18,6 @@ from tallystick.errors import Invalid, Reason
 
 Element: TypeAlias = str | int | float | bool | None
 """Types of elements."""
-
-T = TypeVar("T")
 
 
 class SetView(View[MapRoot], MutableSet[Element]):
@@ -70,7 +68,7 @@ class SetView(View[MapRoot], MutableSet[Element]):
         self._remove(list(self._root().keys()))
 
     @classmethod
-    def _from_iterable(cls, elements: Iterable[T]) -> set[T]:
+    def _from_iterable[T](cls, elements: Iterable[T]) -> set[T]:
         """Return the result of `|`, `&`, `-` and `^` as a plain set."""
         return set(elements)
 

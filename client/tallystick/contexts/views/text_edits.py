@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final, TypeAlias
+from typing import Final
 
 _UNSPACED: Final = (
     r"\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff"  # Thai, Lao, Tibetan, Myanmar, Khmer
@@ -33,7 +33,7 @@ RUNS: Final = (4, 1, 16)
 CUTS: Final = 8
 """Number of times that a part of the sequences is cut again."""
 
-_Pair: TypeAlias = tuple[int, int]
+type _Pair = tuple[int, int]
 """The indexes of an item in the old and in the new sequence."""
 
 
@@ -175,7 +175,7 @@ def _around(old: Sequence[str], new: Sequence[str], fixed: Sequence[_Pair], cuts
     return found[:-1]
 
 
-_Path: TypeAlias = "tuple[int, int, int, _Path | None]"
+type _Path = tuple[int, int, int, _Path | None]
 """Where a path ends in both sequences, the number of equal items before that point, and the path before those."""
 
 

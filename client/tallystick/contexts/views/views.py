@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import pycrdt
 
@@ -37,7 +37,6 @@ KEPT_VIEWS: Final = 1000
 """Maximum number of views that are reused. A document has no more roots."""
 
 AnyView = BoardView | CounterView | ListView | MapView | RegisterView | SetView | TextView
-ViewT = TypeVar("ViewT", BoardView, CounterView, ListView, MapView, RegisterView, SetView, TextView)
 
 
 def claims_unavailable(root: str) -> Claims:
@@ -108,7 +107,9 @@ class Views:
             if isinstance(view, TextView):
                 view.anchors.close()
 
-    def _view(self, kind: type[ViewT], name: str, make: Callable[[], ViewT]) -> ViewT:
+    def _view[ViewT: (BoardView, CounterView, ListView, MapView, RegisterView, SetView, TextView)](
+        self, kind: type[ViewT], name: str, make: Callable[[], ViewT]
+    ) -> ViewT:
         kept = self._kept.get((kind, name))
         if isinstance(kept, kind):
             kept.check()

@@ -16,17 +16,17 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import reduce
 from operator import getitem
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON, pointer, split_pointer
 from tallystick.errors import Invalid
 from tallystick.runs.questions import schema_validator
 
-Schema: TypeAlias = Mapping[str, Any]
+type Schema = Mapping[str, Any]
 """The JSON schema of a tool's parameters, or a part of it."""
 
-Defaults: TypeAlias = dict[str, JSON]
+type Defaults = dict[str, JSON]
 """Values by their paths in a call's arguments, such as `/lines/0/currency`."""
 
 _FINITE: Final = {"Infinity": sys.float_info.max, "-Infinity": -sys.float_info.max}

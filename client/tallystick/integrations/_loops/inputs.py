@@ -392,7 +392,9 @@ class LoopInput:
         origin = await self._origin_of(turn)
         if _inputs_in(origin).whole in ("", self.digest) or (kept and kept.value["input"] == self.digest):
             return False
-        follows_new_call |= any(seq > since_seq for seq in map(Subtree.settled_seq, self._around, _others_in(origin)))
+        follows_new_call |= any(
+            seq > since_seq for seq in map(Subtree.settled_seq, self._around, _others_in(origin), strict=False)
+        )
         return follows_new_call or (may_have_passed and await self._has_passed_step(turn))
 
     async def _diverge(self, turn: StoredCall, place: JSON, when: str, hint: str = "") -> bool:

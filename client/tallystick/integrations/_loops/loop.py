@@ -13,7 +13,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._model.digests import digest_of
@@ -72,8 +72,6 @@ from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
 from tallystick.workflows.execution import execution_of
 from tallystick.workflows.uncounted_calls import note_durable_loop, watching_calls
-
-T = TypeVar("T")
 
 REFUSED: Final = "This tool call was refused, and has not been made."
 DECLINED: Final = "A person has declined this tool call."
@@ -337,7 +335,7 @@ class Loop:
         if _scope() is self.scope and not self.has_begun(label, place):
             self.earlier_end.check_new_call(label, place)
 
-    async def run(self, work: Awaitable[T]) -> T:
+    async def run[T](self, work: Awaitable[T]) -> T:
         """Await the framework's run. A replay gets the run's cancel in place of the first error of a check."""
         try:
             result = await work

@@ -6,7 +6,6 @@ One of those may have served the same request, as when a user has sent a failed 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -15,7 +14,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
-MissedCalls: TypeAlias = set[tuple[str, str]] | None
+type MissedCalls = set[tuple[str, str]] | None
 """The tool and the digest of the arguments for each call in those turns, or None if there is no such turn."""
 
 

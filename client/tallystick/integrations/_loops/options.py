@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from random import Random
-from typing import Any, Final, TypeAlias, TypedDict, cast
+from typing import Any, Final, TypedDict, cast
 
 from tallystick._model.limit import Limit
 from tallystick._util.context_variables import setting
@@ -18,7 +18,7 @@ from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.workflows.emit import usage
 from tallystick.workflows.execution import execution_of
 
-Price: TypeAlias = Mapping[str, float] | Callable[[str, int, int], float]
+type Price = Mapping[str, float] | Callable[[str, int, int], float]
 """The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars for one call
 from the model's name and those two counts."""
 

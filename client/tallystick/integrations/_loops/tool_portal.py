@@ -7,12 +7,10 @@ import sys
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tallystick._blocking.portal import BorrowedPortal
 from tallystick.runs.limits.spare_threads import REPLACED_THREADS, spare_threads
-
-T = TypeVar("T")
 
 _LONG_CALL_S: Final = 0.05
 
@@ -26,7 +24,7 @@ class ToolPortal(BorrowedPortal):
         anyio = sys.modules.get("anyio.to_thread")  # Pydantic AI takes its threads from there.
         self._limiter: Any = anyio and anyio.current_default_thread_limiter()
 
-    def submit(self, coroutine: Coroutine[object, None, T]) -> Future[T]:
+    def submit[T](self, coroutine: Coroutine[object, None, T]) -> Future[T]:
         """Start a coroutine, and return its future."""
         future = super().submit(coroutine)
         self._on_loop(self.loop.call_later, _LONG_CALL_S, self._replace_thread, future)

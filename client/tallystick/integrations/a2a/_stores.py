@@ -162,7 +162,7 @@ class _EventStream(TaskEventStream):
 
     async def subscribe(
         self, task_id: str, *, after: TaskVersion, context: ServerCallContext | None = None
-    ) -> AsyncGenerator[VersionedEvent, None]:
+    ) -> AsyncGenerator[VersionedEvent]:
         """Yield the events of the owner's task after a version, each once and in order.
 
         Raises:

@@ -17,7 +17,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 from a2a.server.cluster import ConcurrentTaskModificationError, TaskVersion
 from a2a.server.events import Event
@@ -45,10 +45,10 @@ CHANGES_BYTES: Final = (256 * 1024, 4 * 1024 * 1024)
 _OPEN: Final = "/open"
 _KNOWN_ENTRY_BYTES: Final = 1024
 
-_Pieces: TypeAlias = dict[str, list[bytes]]
+type _Pieces = dict[str, list[bytes]]
 """The lists that are not empty."""
 
-_Splice: TypeAlias = tuple[str, int, list[bytes]]
+type _Splice = tuple[str, int, list[bytes]]
 """The name of a list, the number of its first items that stay, and the items that replace the others."""
 
 _ITEM_BYTES: Final = 48  # in memory or as JSON, besides its content

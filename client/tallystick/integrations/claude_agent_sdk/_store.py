@@ -14,7 +14,7 @@ from collections.abc import Container, Iterator, Sequence
 from contextlib import aclosing, suppress
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import anyio.to_thread
 from claude_agent_sdk import (
@@ -37,8 +37,6 @@ from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations._connection import Connected, Connection, Store, Work
 from tallystick.integrations._values import pack, pack_all, redacted_for_run, unpack, unpack_all
-
-T = TypeVar("T")
 
 _ENTRY: Final = "entry"
 """The kind of the events that hold entries."""
@@ -150,7 +148,7 @@ class TallystickSessionStore(Connected, SessionStore):
 
         await self._call(in_turn)
 
-    async def _call(self, work: Work[T]) -> T:
+    async def _call[T](self, work: Work[T]) -> T:
         if _is_asyncio_task():
             return await self._connection.call(work)
         return await anyio.to_thread.run_sync(self._connection.run, work)

@@ -10,7 +10,7 @@ import typing
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
-from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 import ormsgpack
 from langgraph.checkpoint.serde._msgpack import SAFE_MSGPACK_TYPES
@@ -25,7 +25,7 @@ from tallystick.runs.lookalikes import ADD_FIELD
 from tallystick.runs.losses import Loss
 from tallystick.runs.shapes import lost_objects, named_shape
 
-Name: TypeAlias = tuple[str, str]
+type Name = tuple[str, str]
 """The module and the name of a class, as the serializer stores them."""
 
 OF_LANGCHAIN: Final[frozenset[Name]] = frozenset(

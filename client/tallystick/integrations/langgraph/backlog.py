@@ -22,7 +22,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.errors import GraphBubbleUp
@@ -33,8 +33,6 @@ from tallystick._rpc.cancellation import cancellations
 from tallystick.errors import Undecided
 from tallystick.integrations._connection import Connection
 from tallystick.integrations.langgraph.in_flight import InFlight
-
-T = TypeVar("T")
 
 DELAY_S: Final = 0.01
 """How long the first call of a batch waits for further ones, unless the run or a load needs it earlier."""
@@ -53,7 +51,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Batch(Generic[T]):
+class _Batch[T]:
     """Calls that are sent together. `delay` is cancelled when they are due, and `ended` is set after any outcome."""
 
     calls: list[T] = field(default_factory=list)
@@ -82,7 +80,7 @@ def loop_of(saver: object, config: RunnableConfig) -> Any:
     return None
 
 
-class Backlog(Generic[T]):
+class Backlog[T]:
     """The calls of one run that are not stored yet. They are sent in their order, and none is sent after an error.
 
     Args:

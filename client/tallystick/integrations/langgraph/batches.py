@@ -85,7 +85,7 @@ class Sender:
         agent = self.place.agent
         try:
             appended = await client.agent(agent).append_many(mutations)
-        except (Invalid, QuotaExceeded):
+        except Invalid, QuotaExceeded:
             return False
         if after is not before:
             self.cache.keep(agent, after)

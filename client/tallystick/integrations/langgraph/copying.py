@@ -15,7 +15,7 @@ from contextlib import aclosing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import ormsgpack
 from langchain_core.runnables import RunnableConfig
@@ -58,7 +58,7 @@ _LIVING: Final = {
 THREADS_PAGE: Final = 1000
 """Threads that are listed at a time."""
 
-_Saver: TypeAlias = BaseCheckpointSaver[Any]
+type _Saver = BaseCheckpointSaver[Any]
 
 _KEYWORD_ARGUMENTS: Final = 2
 _DELTA_SNAPSHOT: Final = 7
@@ -68,7 +68,6 @@ _SAMPLE: Final = [ormsgpack.Ext(0, ormsgpack.packb(["decimal", "Decimal", "1"]))
 
 _lost_objects: ContextVar[set[str] | None] = ContextVar("lost", default=None)
 
-T = TypeVar("T")
 
 _DATABASES: Final = ("sqlite", "postgres")
 
@@ -598,7 +597,7 @@ class _AsyncCalls:
         async for result in getattr(target, "a" + method)(*args):
             take(result)
 
-    async def work(self, connection: Connection, work: Work[T]) -> T:
+    async def work[T](self, connection: Connection, work: Work[T]) -> T:
         """Run work with the client of one of Tallystick's stores."""
         return await connection.call(work)
 
@@ -638,7 +637,7 @@ class _BlockingCalls(_AsyncCalls):
         for result in getattr(target, method)(*args):
             take(result)
 
-    async def work(self, connection: Connection, work: Work[T]) -> T:
+    async def work[T](self, connection: Connection, work: Work[T]) -> T:
         """Run work with the client of one of Tallystick's stores."""
         return connection.run(work)
 
@@ -683,7 +682,7 @@ class _Waiting:
     def __init__(self, future: concurrent.futures.Future[Any]) -> None:
         self._future = future
 
-    def __await__(self) -> Generator[concurrent.futures.Future[Any], None, None]:
+    def __await__(self) -> Generator[concurrent.futures.Future[Any]]:
         yield self._future
 
 
@@ -695,7 +694,7 @@ def _step(coroutine: Coroutine[Any, Any, None]) -> concurrent.futures.Future[Any
         return None
 
 
-def _finish(coroutine: Coroutine[object, None, T]) -> T:
+def _finish[T](coroutine: Coroutine[object, None, T]) -> T:
     """Run a coroutine that uses `_BlockingCalls`."""
     try:
         coroutine.send(None)

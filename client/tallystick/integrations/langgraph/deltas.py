@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._client import Client
 from tallystick._model.log import Appended, Mutation
@@ -20,7 +20,7 @@ from tallystick.integrations.langgraph.state import Recent, State, channels_of
 from tallystick.integrations.langgraph.values import Value
 from tallystick.integrations.langgraph.writes import Write
 
-Deltas: TypeAlias = tuple[dict[str, Value], list[Write]]
+type Deltas = tuple[dict[str, Value], list[Write]]
 """The snapshots by channel, and the writes since, oldest first."""
 
 _SPARE_ENTRIES: Final = 512

@@ -25,7 +25,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, Self, TypeAlias, cast
+from typing import Any, Final, Self, cast
 
 from tallystick import ops
 from tallystick._model.log import Consistency
@@ -37,7 +37,7 @@ from tallystick.integrations.langgraph.names import digest
 RUNNING_TASKS: Final = 10_000
 """The number of running tasks whose calls a saver remembers."""
 
-_Entry: TypeAlias = dict[str, Any]
+type _Entry = dict[str, Any]
 
 _clock: Final = itertools.count()
 """Orders the beginnings and ends of calls."""
@@ -89,10 +89,10 @@ class EffectCall:
         return (is_same_caller or is_equal) if earlier.has_raised else (is_same_caller and is_equal)
 
 
-ToolCalls: TypeAlias = dict[str, list[object]]
+type ToolCalls = dict[str, list[object]]
 """The tool and arguments for each id of a tool call. Some models use an id again in later messages."""
 
-Taken: TypeAlias = dict[int, EffectCall]
+type Taken = dict[int, EffectCall]
 """The calls that have the slots of a name in one execution of a node."""
 
 
@@ -284,5 +284,5 @@ def _short(text: str) -> str:
 def _equal(one: object, other: object) -> bool:
     try:
         return one == other
-    except (TypeError, ValueError, RuntimeError):  # as for arrays, whose comparison has no truth value
+    except TypeError, ValueError, RuntimeError:  # as for arrays, whose comparison has no truth value
         return False

@@ -13,7 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from langgraph.config import get_config
 from langgraph.runtime import get_runtime
@@ -37,8 +37,6 @@ from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 from tallystick.runs.current import CURRENT, IN_ADAPTER
 from tallystick.runs.identity import ONCE
 from tallystick.runs.lasting import unwatched
-
-T = TypeVar("T")
 
 WAIT_S: Final = 30.0
 """How long an effect waits for its checkpoint to be stored."""
@@ -231,7 +229,7 @@ async def _has(client: Client, agent: str, checkpoint_id: str) -> bool:
     return await reading.retry_if_changed(agent, attempt)
 
 
-def _on(loop: asyncio.AbstractEventLoop, given: T) -> T:
+def _on[T](loop: asyncio.AbstractEventLoop, given: T) -> T:
     """Return a function that runs this one on the node's event loop, if the client has another one."""
     if not callable(given) or loop is asyncio.get_running_loop():
         return given

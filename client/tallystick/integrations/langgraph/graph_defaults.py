@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
@@ -21,7 +21,7 @@ from tallystick.integrations.langgraph.interrupts import calls_in, is_asked_per_
 from tallystick.runs.questions import Question, check_answer
 from tallystick.runs.scope import Scope
 
-ToolSchemas: TypeAlias = dict[str, str]
+type ToolSchemas = dict[str, str]
 """The schemas of tools by their paths, which consist of the names of their subgraphs and their own name."""
 
 

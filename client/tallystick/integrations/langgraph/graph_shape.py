@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.checkpoint.base import CheckpointTuple
@@ -16,7 +16,7 @@ from tallystick._model.digests import digest_of
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 
-Shape: TypeAlias = dict[str, dict[str, Any]]
+type Shape = dict[str, dict[str, Any]]
 """For `START` and each node, its `next` nodes, the `joins` that it waits for, its `tools` and its `inner` subgraph.
 
 A deferred node also has `defer`, and one whose subgraph has `checkpointer=True` has `memory`.

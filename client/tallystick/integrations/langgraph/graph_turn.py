@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeAlias, TypedDict, cast
+from typing import Any, Final, TypedDict, cast
 
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
@@ -300,7 +300,7 @@ class _Asked(TypedDict):
     effects_of: str
 
 
-_Answer: TypeAlias = tuple[_Asked, object]
+type _Answer = tuple[_Asked, object]
 
 
 class _Turn:

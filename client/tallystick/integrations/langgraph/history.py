@@ -125,7 +125,7 @@ class History:
         log = client.agent(self.agent).log(after_seq=self.seq - 1, limit=_PAGE, consistency=Consistency.LINEARIZABLE)
         try:
             page = [mutation async for mutation in log]
-        except (Compacted, NotFound):
+        except Compacted, NotFound:
             return False
         if not 0 < len(page) < _PAGE or page[0].hash != self._last_hash:
             return False
@@ -171,7 +171,7 @@ class History:
             left = left.difference([name for name, _ in entry.stored["channels"]], entry.stored.get("unwritten", ()))
         return chain, set()
 
-    async def states(self, client: Client, entries: Sequence[Entry]) -> AsyncGenerator[tuple[Entry, State], None]:
+    async def states(self, client: Client, entries: Sequence[Entry]) -> AsyncGenerator[tuple[Entry, State]]:
         """Yield these checkpoints with their states."""
         for agent, part in _by_agent(entries):
             snapshots = client.agent(agent).states([each.seq for each in part], consistency=Consistency.LINEARIZABLE)

@@ -11,9 +11,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 WAIT_S: Final = 5.0
 """How long a load waits at most. After that it returns what is stored."""
@@ -96,7 +94,7 @@ class InFlight:
         """Whether a write is running."""
         return bool(self._writes)
 
-    async def after_writes(
+    async def after_writes[T](
         self, agent: str, read: Callable[[], Awaitable[T]], *, blocked_thread: int | None, until_quiet: bool
     ) -> T:
         """Wait for the writes to an agent that have begun, and then read.

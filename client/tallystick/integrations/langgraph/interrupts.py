@@ -312,7 +312,7 @@ def approval_schema(value: Any, *, pins_tools: bool = False) -> dict[str, Any] |
         actions, configs = value["action_requests"], value["review_configs"]
         allowed = {config["action_name"]: config["allowed_decisions"] for config in configs}
         decisions = [_decision(allowed[each["name"]], each["name"] if pins_tools else None) for each in actions]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return None
     if not decisions:
         return None

@@ -9,7 +9,7 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import ormsgpack
 
@@ -17,8 +17,6 @@ from tallystick import ops
 from tallystick._client import Client
 from tallystick._model.json import PAYLOAD, PayloadRef
 from tallystick._model.log import Operation
-
-T = TypeVar("T")
 
 _TRANSFERS: Final = 16
 """Payloads that one call uploads or downloads at a time."""
@@ -35,7 +33,7 @@ class Block:
     blobs: list[bytes]
 
 
-Item: TypeAlias = bytes | Block
+type Item = bytes | Block
 
 
 @dataclass(slots=True)
@@ -173,7 +171,7 @@ async def fetch_blobs(client: Client, stored: list[Any]) -> list[bytes]:
     return blobs_of((await fetch(client, [stored], {}))[0])
 
 
-async def _for_each(things: Sequence[T], work: Callable[[T], Awaitable[None]]) -> None:
+async def _for_each[T](things: Sequence[T], work: Callable[[T], Awaitable[None]]) -> None:
     for start in range(0, len(things), _TRANSFERS):
         await asyncio.gather(*map(work, things[start : start + _TRANSFERS]))
 

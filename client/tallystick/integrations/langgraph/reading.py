@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
@@ -20,8 +20,6 @@ from tallystick.integrations.langgraph.history import Entry, History, HistoryCha
 from tallystick.integrations.langgraph.names import Names, Place, quote_whole
 from tallystick.integrations.langgraph.state import Cache, Channel, State, channels_of, id_of, newest_of, read_newest
 from tallystick.integrations.langgraph.writes import Group, Write
-
-T = TypeVar("T")
 
 PAGE: Final = 32
 """Checkpoints whose values a listing has in memory at a time."""
@@ -57,7 +55,7 @@ class Search:
     limit: int | None
 
 
-async def retry_if_changed(agent: str, work: Callable[[], Awaitable[T]]) -> T:
+async def retry_if_changed[T](agent: str, work: Callable[[], Awaitable[T]]) -> T:
     """Do some work, and start again if the agent's history changes meanwhile.
 
     Raises:

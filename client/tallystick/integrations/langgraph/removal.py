@@ -11,7 +11,7 @@ import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
@@ -31,7 +31,7 @@ from tallystick.runs.questions import question_log
 _BATCH_BYTES: Final = 512 * 1024
 _BATCH_MUTATIONS: Final = 500
 
-Choice: TypeAlias = Callable[[History], Awaitable[list[Entry]]]
+type Choice = Callable[[History], Awaitable[list[Entry]]]
 """Returns the checkpoints to keep, newest first."""
 
 
@@ -208,7 +208,7 @@ async def _write_older(client: Client, history: History, kept: list[Entry], name
     await client.agent(name).append_many(batch, expected_seq=seq)
 
 
-async def _mutations(client: Client, history: History, kept: list[Entry]) -> AsyncGenerator[list[Operation], None]:
+async def _mutations(client: Client, history: History, kept: list[Entry]) -> AsyncGenerator[list[Operation]]:
     before = Newest()
     async with aclosing(history.states(client, kept[::-1])) as states:
         async for entry, state in states:

@@ -8,7 +8,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -50,15 +50,15 @@ from tallystick.integrations.langgraph.reading import Found, Listing
 from tallystick.integrations.langgraph.state import Cache, Recent
 from tallystick.integrations.langgraph.writes import TaskWrites
 
-Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
+type Graph = Pregel[Any, Any, Any, Any]
 
-AfterRead: TypeAlias = Callable[[str, CheckpointTuple | None], None]
-BeforeWrite: TypeAlias = Callable[[Place, str, Sequence[Interrupt], int], Awaitable[bool]]
+type AfterRead = Callable[[str, CheckpointTuple | None], None]
+type BeforeWrite = Callable[[Place, str, Sequence[Interrupt], int], Awaitable[bool]]
 """Gets the task of a write ("" for a checkpoint), its interrupts and its number of answers. False drops the write."""
-OnOutput: TypeAlias = Callable[[str, list[tuple[str, Any]]], None]
+type OnOutput = Callable[[str, list[tuple[str, Any]]], None]
 """Gets the namespace and the writes of a finished task, before they are stored."""
 
-OnError: TypeAlias = Callable[[str, BaseException, list[tuple[str, Any]]], None]
+type OnError = Callable[[str, BaseException, list[tuple[str, Any]]], None]
 """Gets the id and the error of a failed task, and the unstored writes that send that error to an `error_handler`."""
 
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")

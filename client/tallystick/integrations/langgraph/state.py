@@ -24,7 +24,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 from tallystick._client import Client
 from tallystick._model.log import Consistency
@@ -33,8 +33,6 @@ from tallystick.errors import NotFound
 from tallystick.integrations.langgraph.items import Block, Item, blobs_of, fetch, json_bytes
 from tallystick.integrations.langgraph.names import digest
 from tallystick.integrations.langgraph.values import Value
-
-T = TypeVar("T")
 
 CACHE_BYTES: Final = 64 * 1024 * 1024
 """Serialized values that a saver keeps in memory, with their fingerprints. Its histories may take as much again."""
@@ -48,7 +46,7 @@ _DELTA_KINDS: Final = ("deltas", "unwritten", "snapshots")
 _SMALL_BYTES: Final = 8 * 1024
 _BESIDE_VALUES: Final = ("/token", "/checkpoint", "/writes", "/asked", "/cut")
 
-State: TypeAlias = dict[str, Any]
+type State = dict[str, Any]
 
 
 @dataclass(slots=True)
@@ -92,7 +90,7 @@ class Newest:
         return {item.ref.id: item for items in lists for item in items if type(item) is Block}
 
 
-class Recent(Generic[T]):
+class Recent[T]:
     """What was last used of each agent, up to `CACHE_BYTES`."""
 
     def __init__(self) -> None:

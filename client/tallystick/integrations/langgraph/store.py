@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date, time
 from enum import Enum
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from langgraph.store.base import (
@@ -45,7 +45,7 @@ READS_AT_ONCE: Final = 16
 SWEEP_MINUTES: Final = 5.0
 """The default time between sweeps."""
 
-Times: TypeAlias = Mapping[tuple[tuple[str, ...], str], tuple[int, int]]
+type Times = Mapping[tuple[tuple[str, ...], str], tuple[int, int]]
 """When items that are moved from another store were created and updated, by their namespace and key."""
 
 _PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{PREFIX_CHARS - 1}}}")

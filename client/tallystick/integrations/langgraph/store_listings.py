@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from tallystick._client import Client
 from tallystick._model.log import Revision
@@ -32,7 +32,7 @@ _AGENT_BYTES: Final = 1024
 _LISTED_PER_READ: Final = 6
 """A single read costs about as much as listing this many items."""
 
-_Agents: TypeAlias = dict[str, tuple[bytes, Record | None]]
+type _Agents = dict[str, tuple[bytes, Record | None]]
 """The hash and the item of each agent, by its name. Other agents than those of items have no item."""
 
 
@@ -65,7 +65,7 @@ class Listings:
         self._kept: OrderedDict[tuple[str, ...], Listing] = OrderedDict()
         self._size_bytes = 0
 
-    async def parts(self, client: Client, below: tuple[str, ...]) -> AsyncGenerator[Listing, None]:
+    async def parts(self, client: Client, below: tuple[str, ...]) -> AsyncGenerator[Listing]:
         """Yield the items below a namespace: in one listing if they fit into the cache, and otherwise in several."""
         known = self._kept.get(below)
         if known is not None and (listing := await self._updated(client, below, known)) is not None:

@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import operator
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from langgraph.store.base import GetOp, Item, ListNamespacesOp, MatchCondition, SearchItem, SearchOp
 
@@ -27,9 +27,9 @@ from tallystick.integrations.langgraph.store_records import (
     read_record,
 )
 
-_Scored: TypeAlias = tuple[float | None, Record]
+type _Scored = tuple[float | None, Record]
 
-_Test: TypeAlias = Callable[[Any], bool]
+type _Test = Callable[[Any], bool]
 
 _WILDCARD: Final = "*"
 
@@ -131,7 +131,7 @@ def _rank(scored: _Scored) -> tuple[bool, float, tuple[int, tuple[str, ...], str
     return score is None, -(score or 0), record.order
 
 
-async def heads(client: Client, prefix: str, below: tuple[str, ...] = ()) -> AsyncGenerator[Head, None]:
+async def heads(client: Client, prefix: str, below: tuple[str, ...] = ()) -> AsyncGenerator[Head]:
     """Yield the heads of all items below a namespace, expired or not, and perhaps of some others of the store."""
     async with contextlib.aclosing(client.states(prefix=names_below(prefix, below), path=HEAD)) as states:
         async for each in states:
@@ -191,7 +191,7 @@ def _is_in_order(compare: Callable[[Any, Any], bool], value: Any, operand: Any) 
         return compare(value, operand)
     try:
         return compare(*(float(each) if isinstance(each, str) else each + 0 for each in (value, operand)))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from langgraph.store.base import PutOp
 
@@ -25,8 +25,6 @@ from tallystick.integrations.langgraph.store_records import (
     vector_operation,
 )
 from tallystick.teams.values import Transacted
-
-T = TypeVar("T")
 
 ATOMIC_WRITES: Final = 100
 """Items that one batch writes or deletes atomically. A batch with more is written in parts of this size, in order."""
@@ -163,5 +161,5 @@ def _contents(puts: Iterable[Put]) -> list[object]:
     ]
 
 
-def _parts(items: Sequence[T], size: int) -> list[Sequence[T]]:
+def _parts[T](items: Sequence[T], size: int) -> list[Sequence[T]]:
     return [items[start : start + size] for start in range(0, len(items), size)]

@@ -6,7 +6,7 @@ import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sized
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import LastValue
@@ -44,7 +44,7 @@ _CONTINUED: Final = "tallystick_continued"
 TURN: Final = "tallystick_turn"
 """The key in a checkpoint's metadata that names the turn of `run_graph` which has written it."""
 
-_StateAt: TypeAlias = Callable[[str], Awaitable[StateSnapshot]]
+type _StateAt = Callable[[str], Awaitable[StateSnapshot]]
 
 
 class NextTurn:

@@ -140,7 +140,7 @@ def _copies(value: Value) -> list[BaseMessage]:
     if not value.loaded or value.fingerprint is None:
         return []
     flat = _unpack(value.fingerprint[: value.loaded_bytes], value.loaded)
-    return list(map(_message, flat[::_WIDTH], flat[1::_WIDTH], flat[2::_WIDTH]))
+    return list(map(_message, flat[::_WIDTH], flat[1::_WIDTH], flat[2::_WIDTH], strict=False))
 
 
 def _message(name: str, fields: dict[str, Any], extra: dict[str, Any] | None) -> BaseMessage:

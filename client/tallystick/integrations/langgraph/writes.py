@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from langgraph.checkpoint.base import WRITES_IDX_MAP
 
@@ -27,13 +27,13 @@ from tallystick.integrations.langgraph.state import State
 WRITES_BYTES: Final = 256 * 1024
 """Writes of one call in a mutation. More are stored as a payload."""
 
-Group: TypeAlias = dict[str, Any]
+type Group = dict[str, Any]
 """Writes of one `task` with its `path`: their `indexes` and `channels`, and the `items` with their blobs.
 
 It may also have the tag of its `run`, and say that this is a `fork` (`runs.py`).
 """
 
-Write: TypeAlias = tuple[str, str, bytes]
+type Write = tuple[str, str, bytes]
 """A task's id, a channel and a blob."""
 
 

@@ -39,7 +39,7 @@ _UNDECIDED: Final = (
 
 async def list_contexts(service: Service, given: Listing) -> Record:
     """List the shared contexts by name: documents that several agents and people edit at once."""
-    records: AsyncGenerator[Record, None] = (
+    records: AsyncGenerator[Record] = (
         {"context": info.name, "creator": info.actor}
         async for info in service.client.contexts(prefix=given.prefix)
         if info.name > given.after

@@ -6,15 +6,13 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from datetime import datetime
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import orjson
 
 from tallystick._model.json import pointer, split_pointer
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.integrations.mcp._tool import Record
-
-T = TypeVar("T")
 
 _KEY_CHARS: Final = 200
 _SHARE: Final = 4
@@ -109,7 +107,7 @@ def shortened(record: Record, chars: int) -> Record:
 
 
 async def list_page(
-    name: str, records: AsyncGenerator[Record, None], limit: int, chars: int, after: Callable[[Record], Record]
+    name: str, records: AsyncGenerator[Record], limit: int, chars: int, after: Callable[[Record], Record]
 ) -> Record:
     """Return the first items of a listing as `name`. `after` returns the arguments that continue after an item."""
     shown: list[Record] = []

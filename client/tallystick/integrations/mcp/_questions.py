@@ -31,7 +31,7 @@ async def list_questions(service: Service, given: ListQuestions) -> Record:
     found = {_place(each): each async for each in service.client.questions(agent=given.agent)}
     places = sorted(place for place in found if place > given.after)
 
-    async def records() -> AsyncGenerator[Record, None]:
+    async def records() -> AsyncGenerator[Record]:
         for place in places:
             yield _record(found[place])
 

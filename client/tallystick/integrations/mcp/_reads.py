@@ -82,7 +82,7 @@ async def read_conversation(service: Service, given: ReadConversation) -> Record
     return {"seq": snapshot.seq, "framework": found.framework} | note | pinned(page, seq=snapshot.seq)
 
 
-async def _numbered(messages: list[Message], start: int) -> AsyncGenerator[tuple[int, Message], None]:
+async def _numbered(messages: list[Message], start: int) -> AsyncGenerator[tuple[int, Message]]:
     for pair in enumerate(messages, start):
         yield pair
 
@@ -156,7 +156,7 @@ async def diff_states(service: Service, given: DiffStates) -> Record:
     new = await agent.on_branch(given.to_branch or given.branch).read(seq=given.to_seq, checkpoint=given.to_checkpoint)
     changes = diff(old.state, new.state)
 
-    async def records() -> AsyncGenerator[Record, None]:
+    async def records() -> AsyncGenerator[Record]:
         for change in changes[given.offset :]:
             yield to_stored(change.to_json())
 
@@ -193,7 +193,7 @@ class ListBranches(Arguments):
 
 async def list_branches(service: Service, given: ListBranches) -> Record:
     """List an agent's branches by name. Up to fork_seq, a branch has the log of its parent."""
-    records: AsyncGenerator[Record, None] = (
+    records: AsyncGenerator[Record] = (
         {"branch": info.name, "seq": info.seq, "time": time_text(info.time)}
         | ({"parent": info.parent, "fork_seq": info.fork_seq} if info.parent else {})
         async for info in service.client.agent(given.agent).branches()

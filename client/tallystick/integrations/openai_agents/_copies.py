@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from random import Random
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import agents
 import orjson
@@ -56,9 +56,6 @@ from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope
 from tallystick.workflows.values import Suspended
-
-T = TypeVar("T")
-GuardrailT = TypeVar("GuardrailT", agents.InputGuardrail[Any], agents.OutputGuardrail[Any])
 
 logger = logging.getLogger(__name__)
 
@@ -156,7 +153,9 @@ class DurableCopies:
             made.handoffs = [self.agent(to) if isinstance(to, Agent) else self._handoff(to) for to in agent.handoffs]
         return self._agents[id(agent)]
 
-    def guardrails(self, owner: str, given: Iterable[GuardrailT]) -> list[GuardrailT]:
+    def guardrails[GuardrailT: (agents.InputGuardrail[Any], agents.OutputGuardrail[Any])](
+        self, owner: str, given: Iterable[GuardrailT]
+    ) -> list[GuardrailT]:
         """Return copies of the input or output guardrails of an agent or a config, which the SDK runs in parallel."""
 
         async def run(guardrail: GuardrailT, at: int, *args: Any, **kwargs: Any) -> Any:
@@ -520,7 +519,7 @@ class DurableCopies:
                 return ToolGuardrailFunctionOutput.reject_content(loop.refusal_text(place))
         return ToolGuardrailFunctionOutput.allow()
 
-    async def _in_tool(self, call: Awaitable[T]) -> T:
+    async def _in_tool[T](self, call: Awaitable[T]) -> T:
         """End the loop by a cancel if the run is suspended, since the SDK would log that as a tool's fatal error."""
         try:
             return await call
@@ -606,7 +605,7 @@ def _for_model(output: object) -> object:
     return str(output)
 
 
-def _copy(original: T, **attributes: object) -> T:
+def _copy[T](original: T, **attributes: object) -> T:
     made = copy.copy(original)
     vars(made).update(attributes, **{_ORIGINAL: original})
     return made
@@ -623,6 +622,6 @@ def _transient_cause(last: Any) -> ConnectionError | None:
     return ConnectionError("the provider hasn't finished its stream") if is_outage else None
 
 
-def _original(given: T) -> T:
+def _original[T](given: T) -> T:
     """A subagent inherits copies in its `run_config`, and a later turn may begin with `last_agent`."""
     return cast("T", vars(given).get(_ORIGINAL, given))

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from agents import InputGuardrailResult, InputGuardrailTripwireTriggered, UserError
 
-T = TypeVar("T")
-_Run: TypeAlias = Callable[..., Awaitable[InputGuardrailResult]]
+type _Run = Callable[..., Awaitable[InputGuardrailResult]]
 
 
 class InputVerdicts:
@@ -51,7 +50,7 @@ class InputVerdicts:
         if self._objection:
             raise self._objection
 
-    async def unwrapping(self, work: Awaitable[T]) -> T:
+    async def unwrapping[T](self, work: Awaitable[T]) -> T:
         """Await the SDK's run. If `wait` has raised a guardrail's error in a tool, the SDK would blame that tool."""
         try:
             return await work

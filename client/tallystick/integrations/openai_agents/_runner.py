@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import agents
 from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunState, StreamEvent, TResponseInputItem
@@ -24,8 +24,6 @@ from tallystick.integrations._loops.options import LoopOptions, Price, StepOptio
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._turn_session import TurnSession
 from tallystick.workflows.direct_model_calls import watch_runner
-
-ResultT = TypeVar("ResultT", RunResult, RunResultStreaming)
 
 _AROUND: Final[ContextVar[DurableCopies | None]] = ContextVar("tallystick_openai_loop", default=None)
 
@@ -128,7 +126,7 @@ async def run_agent_streamed(
     return await _run(to_end, starting_agent, input, options, LoopOptions(model_calls, tool_calls, price), key)
 
 
-async def _run(
+async def _run[ResultT: (RunResult, RunResultStreaming)](
     run: Callable[..., Awaitable[ResultT]],
     agent: Agent[Any],
     prompt: object,
@@ -152,13 +150,13 @@ async def _run(
             await copies.release_text(result.final_output)
             if session is not None:
                 await session.store()
-        except (asyncio.CancelledError, agents.MaxTurnsExceeded):
+        except asyncio.CancelledError, agents.MaxTurnsExceeded:
             _drop_unchecked(copies, session)
             await _save_so_far(copies, session)
             if copies.loop.scope:  # The SDK has cancelled its tools, but doesn't wait for them.
                 await copies.loop.parallel_tools.wait_for_cleanups(copies.loop.scope)
             raise
-        except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered):
+        except agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered:
             await copies.loop.withdraw_text(only_last=False)
             raise
         except Exception as error:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import pydantic
 from pydantic_ai import AgentRunResult, Conversation
@@ -54,8 +54,6 @@ from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, warning_if_un
 from tallystick.runs.identity import call_digest
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
-
-T = TypeVar("T")
 
 # Of a list, since a dataclass takes no configuration. Bytes are treated as in Pydantic AI's messages.
 _RECORDS: Final = pydantic.TypeAdapter(
@@ -308,7 +306,7 @@ class TallystickConversationStore(Connected, ConversationStore):
 
         await self._change(conversation_id, attempt)
 
-    async def _change(self, conversation_id: str, attempt: Callable[[Client], Coroutine[object, None, T]]) -> T:
+    async def _change[T](self, conversation_id: str, attempt: Callable[[Client], Coroutine[object, None, T]]) -> T:
         # A refused write is no `ConversationConflict` yet: the other writer may have changed only the title.
         name = self._name(conversation_id)
         return await self._connection.call(lambda client: read_and_write(name, partial(attempt, client)))

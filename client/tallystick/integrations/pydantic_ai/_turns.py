@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final, Literal, TypeAlias, cast
+from typing import Any, Final, Literal, cast
 
 from pydantic_ai import Conversation, RunUsage, UsageLimitExceeded, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
@@ -26,7 +26,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
-Outcome: TypeAlias = tuple[Any, Literal["success", "failed", "denied", "interrupted"]]
+type Outcome = tuple[Any, Literal["success", "failed", "denied", "interrupted"]]
 """The `content` and the `outcome` of a tool's result."""
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import Final, TypeAlias
+from typing import Final
 
 from pydantic_ai import Conversation
 from pydantic_ai.messages import ModelMessage
@@ -17,7 +17,7 @@ from tallystick.integrations.pydantic_ai._cut_turns import replies_in
 from tallystick.runs.scope import Scope
 from tallystick.runs.unsaved_turns import UnsavedTurn
 
-_Finished: TypeAlias = list[tuple[Loop, list[ModelMessage]]]
+type _Finished = list[tuple[Loop, list[ModelMessage]]]
 
 IN_TURNS: Final[ContextVar[Mapping[tuple[Scope | None, str | None], _Finished]]] = ContextVar(
     "tallystick_turn_ids", default=MappingProxyType({})

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
@@ -45,13 +45,13 @@ SPELLINGS: Final = 128
 SPELLING_BYTES: Final = 1024 * 1024
 """Maximum size of the arguments of all those combinations together. The first one is always tried."""
 
-_Number: TypeAlias = tuple[Any, Any, str]
+type _Number = tuple[Any, Any, str]
 """The JSON object or array that holds a whole number, its key or index there, and the name of the field around it."""
 
-_Member: TypeAlias = tuple[type | None, str]
+type _Member = tuple[type | None, str]
 """A class and the JSON name of its field, or None and a parameter."""
 
-_Defaults: TypeAlias = dict[_Member, list[dict[str, JSON]]]
+type _Defaults = dict[_Member, list[dict[str, JSON]]]
 """The JSON objects in which each member has its default."""
 
 

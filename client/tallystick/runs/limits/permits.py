@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakSet
 
 from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, Limit, circle_at
@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from tallystick.runs.call import Call
     from tallystick.runs.run import Run
 
-_Line: TypeAlias = tuple[object, tuple[int, ...]]
+type _Line = tuple[object, tuple[int, ...]]
 """A queue, and the numbers of the permits under which calls wait in it."""
-Look: TypeAlias = Callable[[], Coroutine[object, None, object]]
+type Look = Callable[[], Coroutine[object, None, object]]
 
 STREAMS: Final[ContextVar[Callable[[], tuple[Permit, ...]]]] = ContextVar("tallystick_streams", default=tuple)
 """Returns the permits of the model calls whose streams the running code has open. An adapter sets it."""
@@ -550,7 +550,7 @@ class Permits:
                     request.epoch = self._writer.fence.epoch
                     await self._calls.background.complete(self._write(method, request))
                 break
-            except (Unavailable, Undecided):
+            except Unavailable, Undecided:
                 await asyncio.sleep(0 if self._calls.closed else _SEND_AGAIN_S)
 
     async def _write(self, method: Callable[[Endpoint], Any], request: Any) -> pb.PermitResponse:
@@ -582,7 +582,7 @@ def permits_of(run: Run) -> Permits | None:
     return run.replay.permits
 
 
-async def listed(calls: ClientCalls, request: pb.ListPermitsRequest) -> AsyncGenerator[pb.ListedPermit, None]:
+async def listed(calls: ClientCalls, request: pb.ListPermitsRequest) -> AsyncGenerator[pb.ListedPermit]:
     """Yield holders and waiters in the order of their requests."""
     while True:
         with refused_by_older_nodes("a limit"):

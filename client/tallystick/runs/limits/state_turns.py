@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from tallystick.errors import Invalid
 from tallystick.runs.limits.limit_block import AROUND
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tallystick.runs.call import Call
     from tallystick.runs.limits.permits import Look, Permit
 
-_Hold: TypeAlias = Callable[[asyncio.Lock], AbstractAsyncContextManager[None]]
+type _Hold = Callable[[asyncio.Lock], AbstractAsyncContextManager[None]]
 
 
 class MustGiveWayError(Exception):

@@ -8,7 +8,7 @@ import math
 from collections.abc import Coroutine, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
@@ -23,7 +23,7 @@ from tallystick.runs.stored_calls import StoredCall
 FIRST: Final = "agent.first"
 _END: Final = f"{FIRST}.winner"
 
-_Coroutines: TypeAlias = Mapping[str, Coroutine[Any, Any, Any]]
+type _Coroutines = Mapping[str, Coroutine[Any, Any, Any]]
 
 logger = logging.getLogger(__name__)
 logger.addFilter(lambda _record: not is_dry_run())

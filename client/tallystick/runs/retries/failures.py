@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from types import UnionType
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._model.json import JSON
@@ -43,7 +43,7 @@ _TASKS_OF_HANDLERS: Final = 1000
 _FALLBACKS: Final = 100
 """A failed run remembers this many of its newest fallbacks."""
 
-_ByError: TypeAlias = dict[int, tuple[BaseException | None, int, str]]
+type _ByError = dict[int, tuple[BaseException | None, int, str]]
 
 
 @dataclass(slots=True, eq=False)

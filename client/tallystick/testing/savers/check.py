@@ -69,7 +69,7 @@ def check_saver(
         raise ValueError("timeout_s and pause_s must be above 0")
     _check_opener(open_saver)
     trials = (Trial(open_saver, server or Server(), is_shared, timeout_s, pause_s) for _ in names)
-    return Report(tuple(map(_run, names, trials)))
+    return Report(tuple(map(_run, names, trials, strict=False)))
 
 
 def _run(name: str, trial: Trial) -> Result:

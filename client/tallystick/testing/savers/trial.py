@@ -217,7 +217,7 @@ class Program:
         while self._is_busy and until_node not in self.nodes and self._pipe.poll(max(0, ends_s - time.monotonic())):
             try:
                 kind, value = self._pipe.recv()
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 self._process.join(_CLOSE_S)
                 raise Failed(f"the process ended by itself, with exit code {self._process.exitcode}") from None
             if kind == "node":

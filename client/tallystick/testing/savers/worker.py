@@ -150,7 +150,7 @@ class _Worker:
         while True:
             try:
                 message = self._pipe.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 os._exit(1)
             if message == RELEASE:
                 self._released.set()

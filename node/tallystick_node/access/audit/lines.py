@@ -13,7 +13,7 @@ import json
 import re
 import time
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import orjson
 
@@ -28,10 +28,10 @@ HASH_MEMBER: Final = re.compile(rb',"h":"([0-9a-f]{64})"\}')
 _HASH_MEMBER_BYTES: Final = 72
 _CUT: Final = "..."
 
-Details: TypeAlias = Mapping[str, str | int]
+type Details = Mapping[str, str | int]
 """Further members of a line."""
 
-Call: TypeAlias = tuple[float, Identity | None, str, str, str, Sequence[str], str, float, int, Details | None]
+type Call = tuple[float, Identity | None, str, str, str, Sequence[str], str, float, int, Details | None]
 """Unix time in seconds, and the arguments of `AuditLog.record`."""
 
 
@@ -120,7 +120,7 @@ def header_of(line: bytes) -> Header | None:
         members = orjson.loads(line)
         header = Header(*(members[name] for name in Header._fields))
         is_header = members["event"] == FILE_STARTED
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     is_typed = tuple(map(type, header)) == (int, int, str, str, int, str)
     return header if is_header and is_typed else None

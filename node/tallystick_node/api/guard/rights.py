@@ -10,7 +10,7 @@ Some names in requests need no right:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from tallystick._model.names import QUESTIONS
 from tallystick.errors import Denied
@@ -21,7 +21,7 @@ from tallystick_node.access.permissions import Kind, Scope
 from tallystick_node.access.rules import Right
 from tallystick_node.api.guard import owned_logs
 
-Needs: TypeAlias = Callable[[Any], Sequence[Need]]
+type Needs = Callable[[Any], Sequence[Need]]
 """Returns the needs of a request."""
 
 READ, WRITE, DELETE, MANAGE = Right.READ, Right.WRITE, Right.DELETE, Right.MANAGE

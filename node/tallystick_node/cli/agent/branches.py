@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from typing import TypeVar
 
 import click
 
@@ -18,8 +17,6 @@ from tallystick_node.cli.output import cell, console, size, table, time_cell, wr
 from tallystick_node.cli.units import parse_time
 
 _COLUMNS = ("branch", "forked from", "seq", "checkpoint", "own log", "last event")
-
-ItemT = TypeVar("ItemT")
 
 
 @click.command("fork")
@@ -158,7 +155,7 @@ async def _delete(connection: Connection, name: str, branch: str) -> None:
         click.echo(printable(f"{name}: deleted branch {branch}"))
 
 
-def draw_tree(
+def draw_tree[ItemT](
     items: Sequence[ItemT], name: Callable[[ItemT], str], parent: Callable[[ItemT], str]
 ) -> Iterator[tuple[str, ItemT]]:
     """Yield each item with the lines to draw before it: parents first, children in their order.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 from rich.text import Text
@@ -17,8 +17,6 @@ from tallystick_node.cli.agent.states import list_states, part_options, parts
 from tallystick_node.cli.agent.steps import shortened
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.output import cell, console, size, table, time_cell, write_json
-
-T = TypeVar("T")
 
 _OVERVIEW_PAGE: Final = 1000
 _OVERVIEW_CALLS: Final = 200
@@ -104,7 +102,7 @@ def _owner(lease: tallystick.LeaseInfo | None) -> str:
     return f"held by {lease.holder}" if lease.is_held else f"{lease.change} {time_cell(lease.since)}"
 
 
-async def _take(items: AsyncIterator[T], limit: int) -> tuple[list[T], bool]:
+async def _take[T](items: AsyncIterator[T], limit: int) -> tuple[list[T], bool]:
     """Return the first items, and whether there are more."""
     taken: list[T] = []
     async for item in items:

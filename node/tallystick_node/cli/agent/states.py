@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 import click
 
@@ -15,8 +15,6 @@ from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import compact_json, write_json
-
-CommandT = TypeVar("CommandT", bound=Callable[..., object])
 
 _SEQ_DIGITS = 18
 
@@ -38,7 +36,7 @@ class Filters(TypedDict):
     where: dict[str, JSON]
 
 
-def part_options(command: CommandT) -> CommandT:
+def part_options[CommandT: Callable[..., object]](command: CommandT) -> CommandT:
     """Add `--path` and `--last`; `parts` converts their values."""
     path = click.option(
         "--path",
@@ -56,7 +54,7 @@ def parts(paths: Sequence[str], last: int | None) -> Parts:
     return Parts(paths=paths, last=last) if len(paths) > 1 else Parts(path="".join(paths), last=last)
 
 
-def filter_options(command: CommandT) -> CommandT:
+def filter_options[CommandT: Callable[..., object]](command: CommandT) -> CommandT:
     """Add the options whose values are `Filters`."""
     newest_first = click.option("--newest-first", is_flag=True, help="Start with the newest checkpoint.")
     before = click.option("--before", metavar="NAME", help="Only those created before this checkpoint.")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 
 import click
 
 from tallystick_node.cli.connection import completer
 from tallystick_node.cli.units import find_time
 
-At: TypeAlias = int | datetime | str
+type At = int | datetime | str
 """An earlier state: an update number, a time or the name of a version."""
 
 _NUMBER_DIGITS: Final = 18

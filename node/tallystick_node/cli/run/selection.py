@@ -40,7 +40,7 @@ class Selection(NamedTuple):
     until: datetime | timedelta | None
     error: str
 
-    async def runs(self, client: Client, *, errors: bool = False) -> AsyncGenerator[RunInfo, None]:
+    async def runs(self, client: Client, *, errors: bool = False) -> AsyncGenerator[RunInfo]:
         """Yield the selected runs, the newest first."""
         listed = client.runs(
             status=self.statuses or ("failed" if self.error else None),

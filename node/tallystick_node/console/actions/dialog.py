@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from nicegui import app, ui
 
@@ -16,8 +16,6 @@ from tallystick_node.console.actions.pauses import Pauses
 from tallystick_node.console.actions.refusal import NotSent
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import Notice, heading, muted
-
-T = TypeVar("T")
 
 PAUSES: Final = Pauses()
 app.on_shutdown(PAUSES.close)
@@ -138,7 +136,7 @@ class ActionDialog:
         self._inputs.append(made)
         return made
 
-    async def ask(self, choices: Mapping[str, Callable[[], Awaitable[T]]], *, back: str = "Cancel") -> T:
+    async def ask[T](self, choices: Mapping[str, Callable[[], Awaitable[T]]], *, back: str = "Cancel") -> T:
         """Offer buttons, the main one last. Call the chosen function until it returns, and show its errors.
 
         After `Undecided`, only the same can be sent again. `back` is the label of the button that closes the dialog.

@@ -51,7 +51,7 @@ class _Download(StreamingResponse):
         finally:
             self.ended.set()
 
-    async def _read(self) -> AsyncGenerator[bytes, None]:
+    async def _read(self) -> AsyncGenerator[bytes]:
         client = self._clients.acquire(self._agent.namespace)
         try:
             chunk = bytearray()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick import Agent, ChangeKind, Client, Cursor, Denied, Invalid, Observed, ObservedContext, ObservedLog
 from tallystick.contexts import StoredContext
@@ -25,8 +25,8 @@ _CHANGE_WORDS: Final[dict[ChangeKind | None, tuple[str, Tone]]] = {
     ChangeKind.ANOTHER: ("deleted and created again", "bad"),
 }
 
-_Source: TypeAlias = ObservedLog | ObservedContext
-_Key: TypeAlias = tuple[str, str]
+type _Source = ObservedLog | ObservedContext
+type _Key = tuple[str, str]
 """An agent and a branch, or a context and ""."""
 
 

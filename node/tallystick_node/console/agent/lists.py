@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TypeAlias
 
 from tallystick import Agent, Checkpoint, LeaseChange, NotFound, StepStatus, TimelineStep
 from tallystick._model.step_names import is_error, readable_name, run_step_of
@@ -17,7 +16,7 @@ from tallystick_node.console.agent.rows import Pages, Row, Rows, byline, summary
 from tallystick_node.console.agent.runs import Outcome, is_running, read_outcome
 from tallystick_node.console.agent.visit import Visit
 
-Listing: TypeAlias = tuple[list[Row], str]
+type Listing = tuple[list[Row], str]
 """All rows, and a remark about those that were left out."""
 
 

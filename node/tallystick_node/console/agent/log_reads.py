@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick import Agent, BranchInfo, DecidedMutation, LeaseInfo, NotFound, Reason
 from tallystick_node.console import limits
-
-ItemT = TypeVar("ItemT")
 
 _FIRST_CHUNK: Final = 8
 _LARGEST_CHUNK: Final = 500
@@ -54,7 +52,7 @@ async def read_head(agent: Agent, known: Head | None = None) -> Head:
     return Head(branch, oldest, await agent.describe_lease(), branches)
 
 
-async def take(items: AsyncGenerator[ItemT, None], limit: int) -> list[ItemT]:
+async def take[ItemT](items: AsyncGenerator[ItemT], limit: int) -> list[ItemT]:
     """Return the first items of a listing, at least one if it has any, and close it."""
     taken = []
     async with aclosing(items):
@@ -76,7 +74,7 @@ async def read_mutation(agent: Agent, seq: int) -> DecidedMutation | None:
     return next(iter(await read_range(agent, seq, seq)), None)
 
 
-async def read_backward(agent: Agent, last: int, oldest: int) -> AsyncGenerator[DecidedMutation, None]:
+async def read_backward(agent: Agent, last: int, oldest: int) -> AsyncGenerator[DecidedMutation]:
     """Yield the mutations from `last` back to the one after `oldest`, within the limits of a search."""
     oldest = max(oldest, last - limits.SEARCHED_MUTATIONS)
     left_bytes, count = limits.SEARCHED_BYTES, _FIRST_CHUNK

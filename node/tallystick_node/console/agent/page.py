@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from nicegui import ui
 
@@ -24,7 +24,7 @@ from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import Notice, card, link, muted, status_tag, tag, text, title
 
-Part: TypeAlias = Callable[[Visit, Callable[[], bool]], object]
+type Part = Callable[[Visit, Callable[[], bool]], object]
 """Draws the content of a tab. It reads only while its second argument returns true."""
 
 _LISTS: Mapping[str, Part] = {

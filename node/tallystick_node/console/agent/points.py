@@ -98,7 +98,7 @@ def parse_time(text: str) -> datetime | None:
         parsed = datetime.combine(_today(), time.fromisoformat(text)) if is_today else datetime.fromisoformat(text)
         # The page shows whole seconds, and such a time must find the mutation that it is shown for.
         return (parsed.replace(microsecond=999_000) if _WHOLE_SECOND.search(f":{text}") else parsed).astimezone()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
 
 

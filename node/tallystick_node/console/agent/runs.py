@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick import (
     Agent,
@@ -30,7 +30,7 @@ from tallystick_node.console.agent.rows import member
 from tallystick_node.console.clients import first_items, unless_too_old
 from tallystick_node.console.workflows import IN_PROGRESS, list_runs, value_text
 
-Attempt: TypeAlias = Step | TimelineStep
+type Attempt = Step | TimelineStep
 
 OTHER_STEPS: Final = "steps:"
 """The key of the entry for the steps that belong to no run."""

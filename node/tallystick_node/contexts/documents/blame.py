@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from pycrdt import Array, Map, Text, XmlElement, XmlFragment, XmlText
 
@@ -37,7 +37,7 @@ _TOKEN_CHARS: Final = 32
 _XML: Final = (XmlElement, XmlText, XmlFragment)
 
 
-_Place: TypeAlias = tuple[int, int]
+type _Place = tuple[int, int]
 """Where a page starts: number of the piece, and characters to skip in it."""
 
 

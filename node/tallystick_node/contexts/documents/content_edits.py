@@ -13,14 +13,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import SequenceMatcher
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 from pycrdt import Array, Doc, Map, Text, XmlElement, XmlFragment, XmlText
 
 from tallystick_node.contexts.documents.crdt import Crdt
 from tallystick_node.contexts.documents.to_json import Root, root_of, roots_of
 
-Shared: TypeAlias = "Root | XmlElement | XmlText"
+type Shared = Root | XmlElement | XmlText
 
 _CHUNK: Final = 1000
 _SAFE: Final = 2.0**53

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from pycrdt import Doc, Snapshot, Subscription, TransactionEvent
 
@@ -24,15 +24,13 @@ FEW_DELETES: Final = 256
 
 _PENDING_DELETES: Final = 1000
 """Sets of deletions that wait to be added up. If there are more, the deletions are read from the document again."""
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 class CrdtError(Exception):
     """pycrdt failed."""
 
 
-def call_pycrdt(call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
+def call_pycrdt[**P, T](call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call pycrdt. Raises CrdtError for every exception of pycrdt, including panics."""
     try:
         return call(*args, **kwargs)

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.errors import Overloaded, Reason
 from tallystick.worker.v1 import worker_pb2
@@ -27,7 +27,7 @@ _SUMMED_TABLES: Final = ("documents", "updates", "states", "epochs", "carried", 
 _SINGLE_ROWS: Final = ("meta", "log")
 """Tables whose first column, a constant id, is not part of the checksum."""
 
-Run: TypeAlias = Callable[[Callable[[], None]], None]
+type Run = Callable[[Callable[[], None]], None]
 """Runs a job in parallel to requests, or immediately."""
 
 

@@ -254,7 +254,7 @@ class DocumentCache:
                     self._range_digests.drop(guid)
                 else:
                     self._range_digests.set_digest(guid, loaded.take_digest())
-            except (Unavailable, CrdtError):
+            except Unavailable, CrdtError:
                 continue
 
     def on_commit(self) -> None:

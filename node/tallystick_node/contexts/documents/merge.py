@@ -382,7 +382,7 @@ def _positions_of(loaded: LoadedDocument) -> ElementPositions | None:
     places = ElementPositions()
     try:
         places.add(decode(loaded.crdt.encode(), with_structs=True), {}, may_clash=True)
-    except (Invalid, CrdtError):
+    except Invalid, CrdtError:
         return None
     return places
 

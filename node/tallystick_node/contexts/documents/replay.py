@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from pycrdt import Array, Map, Text
 
@@ -18,7 +18,7 @@ from tallystick_node.contexts.documents.content_edits import insert_text, insert
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt
 from tallystick_node.contexts.documents.to_json import check_readable, roots_of
 
-Path: TypeAlias = "tuple[str | int, ...]"
+type Path = tuple[str | int, ...]
 
 _KINDS: Final = (Map, Array, Text)
 

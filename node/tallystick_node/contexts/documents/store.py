@@ -234,7 +234,7 @@ class DocumentStore:
             self._cache.find(guid)
         except TallystickError as error:
             return refusal(error)
-        except (RowDamagedError, CrdtError):
+        except RowDamagedError, CrdtError:
             self._cache.drop(guid)
             return refusal(stop_for_damage(guid))
         text = f"pycrdt failed, and the document was loaded again; retry the edit: {failure}"

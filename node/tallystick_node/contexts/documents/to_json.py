@@ -18,7 +18,7 @@ import json
 import math
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from pycrdt import Array, Doc, Map, Text, XmlElement, XmlFragment, XmlText
 
@@ -69,12 +69,11 @@ def _at(structs: Sequence[Struct], starts: Sequence[int], clock: int) -> Struct 
     return structs[place]
 
 
-Json: TypeAlias = "bool | int | float | str | list[Json] | dict[str, Json] | None"
+type Json = bool | int | float | str | list[Json] | dict[str, Json] | None
 
 RESERVED_ROOT: Final = "tallystick"
 _KINDS: Final = "roots/"
-Root: TypeAlias = "Map[Any] | Array[Any] | Text | XmlFragment"
-_Root = TypeVar("_Root", Map[Any], Array[Any], Text, XmlFragment)
+type Root = Map[Any] | Array[Any] | Text | XmlFragment
 
 _MAPS: Final = frozenset(("map", "counter", "set", "register", "board"))
 _ALL: Final = _MAPS | {"list", "text"}
@@ -178,8 +177,8 @@ def root_of(crdt: Crdt, name: str, kind: str) -> Root | None:
     return as_list
 
 
-def _as(crdt: Crdt, name: str, kind: type[_Root]) -> _Root:
-    root: _Root = crdt.doc.get(name, type=kind)
+def _as[RootT: (Map[Any], Array[Any], Text, XmlFragment)](crdt: Crdt, name: str, kind: type[RootT]) -> RootT:
+    root: RootT = crdt.doc.get(name, type=kind)
     return root
 
 

@@ -17,7 +17,7 @@ import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 
 from tallystick._util.shield import shield
 from tallystick.errors import NotFound, Reason, TallystickError, Unavailable, Undecided
@@ -65,8 +65,8 @@ class LocalEdit(NamedTuple):
     """Name of the update log that `number` belongs to."""
 
 
-LocalListener: TypeAlias = Callable[[LocalEdit], None]
-Admit: TypeAlias = Callable[[ContextId, worker_pb2.Origin.ValueType], None]
+type LocalListener = Callable[[LocalEdit], None]
+type Admit = Callable[[ContextId, worker_pb2.Origin.ValueType], None]
 
 
 class DocumentCounts(NamedTuple):
@@ -462,7 +462,7 @@ async def _retry_until_done(guid: bytes, task: WorkerTask) -> None:
     while True:
         try:
             await task()
-        except (Unavailable, Undecided):
+        except Unavailable, Undecided:
             await asyncio.sleep(RETRY_S)
         except TallystickError as error:
             why = {"event": "chore_refused", "guid": guid.hex(), "why": str(error)}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.errors import Invalid, QuotaExceeded, Reason
 from tallystick.v1 import context_pb2
@@ -18,7 +18,7 @@ from tallystick_node.contexts.limits import PRESENCE_BYTES, PRESENCE_STATES, PRE
 PRESENCE_DOCUMENTS: Final = 10_000
 """Maximum number of documents with presence data or listeners."""
 
-PresenceListener: TypeAlias = Callable[[bytes, Sequence[context_pb2.PresenceState]], None]
+type PresenceListener = Callable[[bytes, Sequence[context_pb2.PresenceState]], None]
 """Receives a document's guid and the changed states. An empty state means that the client left."""
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from typing import Final, NamedTuple, Self, TypeAlias
+from typing import Final, NamedTuple, Self
 
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.v1 import context_pb2
@@ -47,7 +47,7 @@ class EpochItem(NamedTuple):
     log: bytes = b""
 
 
-Item: TypeAlias = UpdateItem | ResyncItem | EpochItem
+type Item = UpdateItem | ResyncItem | EpochItem
 
 
 class Subscription:

@@ -188,7 +188,7 @@ class ContextExchange:
                         return False
                     if theirs and theirs != ours:
                         await self.fetch_edits(peer_id, document)
-            except (TimeoutError, TallystickError):
+            except TimeoutError, TallystickError:
                 return False
             return True
 

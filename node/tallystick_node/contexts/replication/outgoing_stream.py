@@ -15,7 +15,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -46,7 +46,7 @@ from tallystick_node.peers.tcp import OutgoingTCP, TCPDialler
 
 _log: Final = logging.getLogger(__name__)
 
-_Send: TypeAlias = Callable[[bytes], Awaitable[str]]
+type _Send = Callable[[bytes], Awaitable[str]]
 """Sends a frame once there is space for it; returns an error text, or an empty string."""
 
 _READS_ACKS: Final = ContextFrame(reads_acks=True).SerializeToString()

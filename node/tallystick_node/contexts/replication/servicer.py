@@ -16,7 +16,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -40,10 +40,10 @@ from tallystick_node.peers.tcp import IncomingTCP
 
 _log: Final = logging.getLogger(__name__)
 
-_LinkContext: TypeAlias = grpc.aio.ServicerContext[bytes, peer_pb2.ContextReply]
-_CompareContext: TypeAlias = grpc.aio.ServicerContext[bytes, peer_pb2.CompareContextsReply]
-_MaintenanceContext: TypeAlias = grpc.aio.ServicerContext[bytes, maintenance_pb2.MaintenanceReply]
-_Maintenance: TypeAlias = Callable[[maintenance_pb2.MaintenanceRequest], Awaitable[maintenance_pb2.MaintenanceReply]]
+type _LinkContext = grpc.aio.ServicerContext[bytes, peer_pb2.ContextReply]
+type _CompareContext = grpc.aio.ServicerContext[bytes, peer_pb2.CompareContextsReply]
+type _MaintenanceContext = grpc.aio.ServicerContext[bytes, maintenance_pb2.MaintenanceReply]
+type _Maintenance = Callable[[maintenance_pb2.MaintenanceRequest], Awaitable[maintenance_pb2.MaintenanceReply]]
 
 MAINTENANCE_SERVICE: Final = "tallystick.peer.v1.ContextMaintenanceService"
 MAINTENANCE_METHOD: Final = "Maintain"

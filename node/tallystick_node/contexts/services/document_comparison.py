@@ -10,12 +10,12 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.ids import ContextId
 
-Compare: TypeAlias = Callable[[peer_pb2.CompareContextsRequest], Awaitable[peer_pb2.CompareContextsReply]]
+type Compare = Callable[[peer_pb2.CompareContextsRequest], Awaitable[peer_pb2.CompareContextsReply]]
 """Sends a request to one node."""
 
 PREFIX_NIBBLES: Final = 3

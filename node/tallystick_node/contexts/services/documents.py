@@ -223,7 +223,7 @@ class DocumentService:
 
     async def pull(
         self, request: context_pb2.PullRequest, caller: Caller
-    ) -> AsyncGenerator[tuple[ContextRecord, ResponsePart], None]:
+    ) -> AsyncGenerator[tuple[ContextRecord, ResponsePart]]:
         """Yield a document in parts: complete, as a diff from a state vector, as JSON, or at an earlier point.
 
         Raises:
@@ -238,9 +238,7 @@ class DocumentService:
             async for part in parts:
                 yield record, part
 
-    def _read_parts(
-        self, record: ContextRecord, request: context_pb2.PullRequest
-    ) -> AsyncGenerator[ResponsePart, None]:
+    def _read_parts(self, record: ContextRecord, request: context_pb2.PullRequest) -> AsyncGenerator[ResponsePart]:
         document = ContextId(record.guid, record.epoch)
         at = request.at if request.HasField("at") and request.at.WhichOneof("at") else None
         if at is not None and at.WhichOneof("at") == "version":
@@ -417,7 +415,7 @@ class DocumentService:
         opening: context_pb2.PresenceOpen,
         requests: AsyncIterator[context_pb2.PresenceRequest],
         caller: Caller,
-    ) -> AsyncGenerator[list[context_pb2.PresenceState], None]:
+    ) -> AsyncGenerator[list[context_pb2.PresenceState]]:
         """Yield all presence states of a document, then those that change.
 
         Raises:
@@ -445,7 +443,7 @@ def _check_opening(opening: context_pb2.SyncOpen, caller: Caller) -> None:
     check_bytes("actor", caller.actor.encode(), core_limits.ACTOR_BYTES)
 
 
-async def _each(parts: list[ResponsePart]) -> AsyncGenerator[ResponsePart, None]:
+async def _each(parts: list[ResponsePart]) -> AsyncGenerator[ResponsePart]:
     for part in parts:
         yield part
 

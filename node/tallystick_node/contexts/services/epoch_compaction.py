@@ -61,7 +61,7 @@ class Documents(Protocol):
 
     def rebuilt(
         self, document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
         ...
 

@@ -39,7 +39,7 @@ class PresenceStream:
 
     async def run(
         self, requests: AsyncIterator[context_pb2.PresenceRequest]
-    ) -> AsyncGenerator[list[context_pb2.PresenceState], None]:
+    ) -> AsyncGenerator[list[context_pb2.PresenceState]]:
         """Yield all current states, then those that change. Raises the error that ended the stream."""
         presence, guid = self._presence, self._guid
         presence.listen(guid, self._on_presence, self._on_deleted)

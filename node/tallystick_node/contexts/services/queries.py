@@ -43,7 +43,7 @@ class DocumentQueries:
 
     async def rebuilt(
         self, document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
         rebuild = worker_pb2.Rebuild(
             id=document.to_proto(), may_renumber=may_renumber, is_exact=is_exact, receipts=receipts
@@ -60,7 +60,7 @@ class DocumentQueries:
         *,
         at: context_pb2.At | None = None,
         with_edits: bool = False,
-    ) -> AsyncGenerator[ResponsePart, None]:
+    ) -> AsyncGenerator[ResponsePart]:
         """Yield what a state vector lacks, now or at an earlier point. Raises as `DocumentWorker.ask`."""
         diff = worker_pb2.Diff(id=document.to_proto(), state_vector=state_vector, at=at, with_edits=with_edits)
         return self._parts(document, worker_pb2.Request(diff=diff))
@@ -73,7 +73,7 @@ class DocumentQueries:
 
     def as_json(
         self, document: ContextId, *, at: context_pb2.At | None = None, content: bytes = b""
-    ) -> AsyncGenerator[ResponsePart, None]:
+    ) -> AsyncGenerator[ResponsePart]:
         """Yield the document, or the update in `content`, as JSON text. Raises as `DocumentWorker.ask`."""
         as_json = worker_pb2.AsJson(id=document.to_proto(), at=at, content=content)
         return self._parts(document, worker_pb2.Request(as_json=as_json))
@@ -84,7 +84,7 @@ class DocumentQueries:
         async with contextlib.aclosing(self._parts(document, worker_pb2.Request(as_json=as_json))) as parts:
             return b"".join([part.data async for part in parts])
 
-    async def _parts(self, document: ContextId, request: worker_pb2.Request) -> AsyncGenerator[ResponsePart, None]:
+    async def _parts(self, document: ContextId, request: worker_pb2.Request) -> AsyncGenerator[ResponsePart]:
         first = (await self._hub.ask(document.guid, request)).data
         cursor = first.cursor
         cursor.node_id = self._hub.node_id

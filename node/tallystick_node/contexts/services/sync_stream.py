@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
-from typing import TypeAlias
 
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, TallystickError, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
@@ -37,9 +36,9 @@ from tallystick_node.contexts.services.update_pipeline import (
 from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.core.contexts import ContextRecord
 
-Responses: TypeAlias = AsyncGenerator[context_pb2.SyncResponse, None]
-MakeHeader: TypeAlias = Callable[[], common_pb2.ResponseHeader]
-InfoOf: TypeAlias = Callable[[ContextRecord], context_pb2.ContextInfo]
+type Responses = AsyncGenerator[context_pb2.SyncResponse]
+type MakeHeader = Callable[[], common_pb2.ResponseHeader]
+type InfoOf = Callable[[ContextRecord], context_pb2.ContextInfo]
 
 
 class SyncStream:

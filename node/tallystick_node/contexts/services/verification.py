@@ -17,7 +17,7 @@ import itertools
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.errors import TallystickError
 from tallystick.peer.v1 import peer_pb2
@@ -46,7 +46,7 @@ LISTED_AT_ONCE: Final = 500
 NOTHING: Final = bytes(16)
 """Digest of an empty set of documents."""
 
-_Differing: TypeAlias = tuple[ContextRecord, Difference]
+type _Differing = tuple[ContextRecord, Difference]
 
 
 @dataclass

@@ -10,12 +10,12 @@ import bisect
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick_node.contexts.updates.lib0 import check_end, check_writer, malformed, read_number, write_number
 
-Ranges: TypeAlias = tuple[tuple[int, int], ...]
-Deletes: TypeAlias = Mapping[int, Ranges]
+type Ranges = tuple[tuple[int, int], ...]
+type Deletes = Mapping[int, Ranges]
 
 _BLOCK_RANGES: Final = 256
 _KEPT_BLOCKS: Final = 1024

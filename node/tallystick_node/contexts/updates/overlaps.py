@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates.lib0 import Id
@@ -36,9 +36,8 @@ _FEW: Final = 32
 
 _VALUES: Final = (Kind.ANY, Kind.BINARY, Kind.TYPE, Kind.STRING, Kind.EMBED)
 
-_Key = TypeVar("_Key")
 
-_Spot: TypeAlias = tuple[Parent | None, Id | None, Id | None]
+type _Spot = tuple[Parent | None, Id | None, Id | None]
 """Left and right neighbour; the parent if there is none."""
 
 
@@ -187,7 +186,7 @@ def _id(touch: EditedElement) -> Id:
     return Id(touch.struct.writer, touch.struct.clock)
 
 
-def _drop(index: dict[_Key, list[EditedElement]], key: _Key, touch: EditedElement) -> None:
+def _drop[Key](index: dict[Key, list[EditedElement]], key: Key, touch: EditedElement) -> None:
     left = [other for other in index.get(key, ()) if other is not touch]
     if left:
         index[key] = left

@@ -21,7 +21,7 @@ import heapq
 from array import array
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.contexts.limits import UPDATE_DEPTH
@@ -32,7 +32,7 @@ from tallystick_node.contexts.updates.lib0 import Id, malformed
 from tallystick_node.contexts.updates.skip_values import too_deep
 from tallystick_node.contexts.updates.state_vectors import StateVector
 
-Parent: TypeAlias = str | Id
+type Parent = str | Id
 """Name of a root, or id of a nested type."""
 
 

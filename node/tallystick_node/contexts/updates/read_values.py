@@ -10,12 +10,12 @@ import base64
 import json
 import math
 import struct as packing
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick_node.contexts.updates.decode import Kind, Struct
 from tallystick_node.contexts.updates.lib0 import read_number, read_string
 
-Json: TypeAlias = "bool | int | float | str | list[Json] | dict[str, Json] | None"
+type Json = bool | int | float | str | list[Json] | dict[str, Json] | None
 
 _FLOATS: Final = {124: (">f", 4), 123: (">d", 8)}
 _INTEGERS: Final = {122: (">q", 8)}

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates.decode import Kind, Struct, Update
@@ -28,10 +28,8 @@ _ADDED: Final = "added"
 _RESTORED: Final = "restored"
 _STATUS: Final = "status"
 
-_Task: TypeAlias = tuple[str, str]
+type _Task = tuple[str, str]
 """Name of a board, and of a task on it."""
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 
 class _Field(NamedTuple):
@@ -175,7 +173,7 @@ def _id(struct: Struct) -> Id:
     return Id(struct.writer, struct.clock)
 
 
-def _remember(recent: dict[_Key, _Value], key: _Key, value: _Value) -> None:
+def _remember[Key, Value](recent: dict[Key, Value], key: Key, value: Value) -> None:
     recent[key] = value
     if len(recent) > WINDOW:
         del recent[next(iter(recent))]

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates.delete_sets import Deletes
 from tallystick_node.contexts.updates.lib0 import check_end, check_writer, malformed, read_number, write_number
 
-StateVector: TypeAlias = Mapping[int, int]
+type StateVector = Mapping[int, int]
 
 
 def encode(vector: StateVector) -> bytes:

@@ -19,7 +19,7 @@ import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
 from tallystick.peer.v1.peer_pb2 import ContextId
@@ -112,9 +112,6 @@ def _sum_of_update(request: Request, staged: ChunkedUpdateHashes) -> bytes:
     if merge.WhichOneof("from") == "staged":
         return staged.of(merge.staged) or hashlib.sha256(f"staged {merge.staged}".encode()).digest()
     return hashlib.sha256(merge.update).digest()
-
-
-V = TypeVar("V")
 
 
 class SendMode(enum.Enum):
@@ -307,7 +304,7 @@ class CrashTracker:
         return CrashCause(Kind.UPDATE, found, document, request)
 
 
-def _put(table: OrderedDict[bytes, V], key: bytes, value: V, most: int) -> None:
+def _put[V](table: OrderedDict[bytes, V], key: bytes, value: V, most: int) -> None:
     table[key] = value
     table.move_to_end(key)
     while len(table) > most:

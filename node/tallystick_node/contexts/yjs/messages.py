@@ -128,7 +128,7 @@ def _with_length(data: bytes) -> bytes:
 def _read_uint(data: bytes, at: int) -> tuple[int, int]:
     try:
         return read_number(data, at)
-    except (IndexError, Invalid):
+    except IndexError, Invalid:
         raise BadMessageError("a number does not end, or is not in its shortest form") from None
 
 

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
 from tallystick.v1 import context_pb2
@@ -42,7 +42,7 @@ class PresenceChange:
     states: Sequence[AwarenessState]
 
 
-Change: TypeAlias = RemoteEdit | PresenceChange
+type Change = RemoteEdit | PresenceChange
 
 
 class Room(Protocol):

@@ -15,7 +15,7 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from tallystick._util.shield import shield
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
@@ -42,8 +42,6 @@ DECIDE_TIMEOUT_S: Final = 5.0
 """Timeout for committing the removal of one part."""
 
 _PAGE: Final = 200
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -149,7 +147,7 @@ class RetentionTask:
             if self._alone is not None:
                 self._alone.cancel()
 
-    async def alone(self, work: Callable[[], Coroutine[None, None, T]]) -> T:
+    async def alone[T](self, work: Callable[[], Coroutine[None, None, T]]) -> T:
         """Run work that writes to archives, while nothing else does.
 
         Once it has started it continues without its caller, so that a slow archive does not fail every attempt.
@@ -227,7 +225,7 @@ class RetentionTask:
 
     async def _retain_all(
         self, namespace: str, prefix: str, policy: RetentionPolicy
-    ) -> AsyncGenerator[LogRetained | None, None]:
+    ) -> AsyncGenerator[LogRetained | None]:
         """Remove old mutations of each log; yield its result, or None if there was nothing to remove."""
         if not is_bounded(policy):
             return

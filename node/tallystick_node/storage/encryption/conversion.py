@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import TypeAlias
 
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
 from tallystick_node.storage.encryption.databases import convert_databases
@@ -25,7 +24,7 @@ from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import read_identity, set_keyring
 from tallystick_node.storage.journal.conversion import convert_journal
 
-OnDamage: TypeAlias = Callable[[DatabaseDamagedError], None]
+type OnDamage = Callable[[DatabaseDamagedError], None]
 
 
 def store_keyring(folder: Path, keyring: Keyring) -> None:

@@ -12,7 +12,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from tallystick._encryption.keys import KEY_BYTES, derive
 from tallystick_node.storage.encryption.errors import (
@@ -26,7 +26,7 @@ from tallystick_node.storage.encryption.master_keys import MasterKey
 ID_BYTES: Final = 8
 SALT_BYTES: Final = 16
 
-Purpose: TypeAlias = Literal["database", "journal", "file"]
+type Purpose = Literal["database", "journal", "file"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,7 +56,7 @@ def read_public_half(path: Path) -> RecoveryKey:
         )
     try:
         key = serialization.load_pem_public_key(pem)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, rsa.RSAPublicKey) or key.key_size < RECOVERY_KEY_MIN_BITS:
         raise KeyUnavailableError(
@@ -71,7 +71,7 @@ def read_private_half(path: Path, passphrase: bytes | None = None) -> RecoveryKe
     pem = read_pem(read_key_file(path))
     try:
         key = serialization.load_pem_private_key(pem, passphrase if is_encrypted(pem) else None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, rsa.RSAPrivateKey):
         problem = "needs its passphrase" if is_encrypted(pem) else "is not the private half of an RSA key in PEM"

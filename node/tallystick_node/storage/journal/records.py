@@ -21,7 +21,7 @@ import struct
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._encryption.keys import NONCE_BYTES, OVERHEAD_BYTES
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, FileKey
@@ -92,7 +92,7 @@ class ResetRecord:
     term: int
 
 
-Record: TypeAlias = Entry | HardState | BaseRecord | ResetRecord
+type Record = Entry | HardState | BaseRecord | ResetRecord
 
 
 @dataclass(frozen=True, slots=True)

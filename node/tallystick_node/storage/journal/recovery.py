@@ -92,7 +92,7 @@ def recover_journal(
                 last.truncate(result.segments[-1].size_bytes)
                 last.fdatasync()
                 result.torn_bytes_cut = torn_bytes
-    except (OSError, StorageError):
+    except OSError, StorageError:
         last.close()
         raise
     return result, ActiveSegment(last, result.segments[-1])

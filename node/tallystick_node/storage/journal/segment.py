@@ -151,7 +151,7 @@ def peek_file_header(files: FileSystem, path: Path) -> FileHeader | None:
     """Read only the header of a segment. None if it is damaged or unknown: reading the segment raises the error."""
     try:
         return read_file_header(path, files.read_at(path, 0, _BEFORE_SALT.size + SALT_BYTES))
-    except (JournalDamagedError, UnknownFormatError):
+    except JournalDamagedError, UnknownFormatError:
         return None
 
 

@@ -90,7 +90,7 @@ def newest_seq(
 
 def mutations_after(
     sql: SqliteConnection, line: Sequence[AncestrySegment], after_seq: int, limit: int
-) -> Generator[MutationEvent, None, None]:
+) -> Generator[MutationEvent]:
     """Yield the mutations after a sequence number, oldest first, at most `limit` per log. Must be closed."""
     for log, last_seq, _ in reversed(line):
         rows = sql.each(
@@ -104,7 +104,7 @@ def mutations_after(
 
 def checkpoints_after(
     sql: SqliteConnection, line: Sequence[AncestrySegment], after_position: int, limit: int
-) -> Generator[CheckpointEvent, None, None]:
+) -> Generator[CheckpointEvent]:
     """Yield the checkpoints after a global position, oldest first, at most `limit` per log. Must be closed."""
     for log, last_seq, before in reversed(line):
         rows = sql.each(

@@ -64,9 +64,7 @@ def search_checkpoints(sql: SqliteConnection, line: Sequence[AncestrySegment], s
     return Found(found, None)
 
 
-def _in_order(
-    sql: SqliteConnection, line: Sequence[AncestrySegment], search: Search
-) -> Generator[CheckpointEvent, None, None]:
+def _in_order(sql: SqliteConnection, line: Sequence[AncestrySegment], search: Search) -> Generator[CheckpointEvent]:
     order = "DESC" if search.newest_first else "ASC"
     for segment in line if search.newest_first else reversed(line):
         log = segment.log

@@ -11,7 +11,7 @@ from collections.abc import Generator, Sequence
 from contextlib import closing
 from dataclasses import astuple
 from itertools import pairwise
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tallystick_node.core import limits
 from tallystick_node.core.contexts import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
@@ -175,9 +175,6 @@ class SqlContextTables:
             raise DatabaseDamagedError(self._sql.path, f"a lookup of {what} returned another row")
 
 
-Key = TypeVar("Key", str, bytes)
-
-
 class Owner(NamedTuple):
     """The namespace and the actor that a writer id was allocated to."""
 
@@ -264,12 +261,12 @@ class ContextQueries:
         self._check_order([after, *(version.name for version in page.items)])
         return page
 
-    def _contexts(self, rows: Generator[Row, None, None], limit: int) -> Page[ContextRecord]:
+    def _contexts(self, rows: Generator[Row], limit: int) -> Page[ContextRecord]:
         with closing(rows):
             found = (context_of(self._sql, row) for row in rows)
             return take_page(found, limit, limits.PAGE_BYTES, lambda record: len(record.schema))
 
-    def _check_order(self, keys: Sequence[Key]) -> None:
+    def _check_order[Key: (str, bytes)](self, keys: Sequence[Key]) -> None:
         """Raise DatabaseDamagedError if keys are not ascending: a damaged page may return other rows, or one twice."""
         if any(before >= after for before, after in pairwise(keys)):
             raise DatabaseDamagedError(self._sql.path, "the contexts are not in order")

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick_node.core.state_machine import Command, apply, extend_digest
 from tallystick_node.core.types import Applied, LogRecord
@@ -38,7 +38,7 @@ from tallystick_node.storage.state.wal_checkpoint import WalCheckpoint
 CHECKED_WHEN_OPENED_BYTES: Final = 16 * 1024 * 1024
 """A database up to this size is verified completely when it is opened. Of a larger one, only rows that are read are."""
 
-Entry: TypeAlias = tuple[int, int, Sequence[Command], bytes | None]
+type Entry = tuple[int, int, Sequence[Command], bytes | None]
 """Index, term and commands of a Raft log entry, and the encoded members if it changes them."""
 
 _BUSY_TIMEOUT_S: Final = 30.0

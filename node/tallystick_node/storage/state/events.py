@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import cache
 from itertools import chain
-from typing import Any, Final, TypeAlias, cast, get_type_hints
+from typing import Any, Final, cast, get_type_hints
 
 import orjson
 
@@ -27,7 +27,7 @@ from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
 from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_of
 
-StoredEvent: TypeAlias = tuple[int, int, int, int, int, str, bytes | bytearray, bytes | bytearray, int]
+type StoredEvent = tuple[int, int, int, int, int, str, bytes | bytearray, bytes | bytearray, int]
 """The columns of `events`."""
 
 MUTATION: Final = EVENTS[MutationEvent].kind

@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick_node.core import checks
 from tallystick_node.core.causality import Observation
@@ -131,8 +131,8 @@ class _Reached(NamedTuple):
     since: int
 
 
-_Past: TypeAlias = dict[int, _Reached]
-_Search: TypeAlias = Generator[None, None, _Past]
+type _Past = dict[int, _Reached]
+type _Search = Generator[None, None, _Past]
 
 
 class TakenBack(NamedTuple):

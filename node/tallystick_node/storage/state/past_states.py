@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick._util.shield import shield
 from tallystick.errors import Overloaded
@@ -33,7 +33,7 @@ from tallystick_node.storage.state.rebuild import RebuiltState, check_end, rebui
 MUTATION_COST: Final = 256
 """Cost of replaying a mutation, in addition to its size in bytes."""
 
-Rebuild: TypeAlias = Callable[[int, int, bytes], RebuiltState | None]
+type Rebuild = Callable[[int, int, bytes], RebuiltState | None]
 """Returns a state or None if it was removed, given the log's number, a seq, and the hash of the mutation there."""
 
 

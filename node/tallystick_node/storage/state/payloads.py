@@ -296,7 +296,7 @@ def chunk_of(sql: SqliteConnection, row: Row) -> ChunkRecord:
     columns, stored = row[:-1], row[-1]
     try:
         is_valid = chunk_sum(columns) == stored
-    except (TypeError, AttributeError):  # damage changed a type
+    except TypeError, AttributeError:  # damage changed a type
         is_valid = False
     if not is_valid:
         raise DatabaseDamagedError(sql.path, "the record of a chunk does not match its checksum")

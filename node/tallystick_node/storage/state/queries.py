@@ -15,7 +15,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick._model.names import QUESTIONS
 from tallystick.errors import NotFound, Reason, Unavailable
@@ -116,7 +116,7 @@ class AtLastTurn:
     """The end of the last completed turn, or the oldest retained point if that is later."""
 
 
-At: TypeAlias = Head | AtSeq | AtCheckpoint | AtTime | AtLastTurn
+type At = Head | AtSeq | AtCheckpoint | AtTime | AtLastTurn
 
 
 class StateRead(NamedTuple):
@@ -526,5 +526,5 @@ class StateQueries:
 def _time_text(time_unix_ms: int) -> str:
     try:
         return f"{datetime.fromtimestamp(time_unix_ms / 1000, UTC):%Y-%m-%dT%H:%M:%S}.{time_unix_ms % 1000:03}Z"
-    except (ValueError, OverflowError, OSError):  # a request may have any number
+    except ValueError, OverflowError, OSError:  # a request may have any number
         return f"{time_unix_ms} ms since 1970"

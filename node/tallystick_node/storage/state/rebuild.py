@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick.errors import Refused
 from tallystick_node.core.editable_state import EditableState
@@ -43,7 +43,7 @@ MUTATIONS: Final = (
     " WHERE kind = 1 AND log = ? AND seq > ? AND seq <= ? ORDER BY seq"
 )
 
-_Start: TypeAlias = tuple[EditableState, bytes, int]
+type _Start = tuple[EditableState, bytes, int]
 """A state to start from, the hash of its last mutation, and its sequence number."""
 
 
@@ -173,5 +173,5 @@ def _load(sql: SqliteConnection, log_number: int, seq: int) -> _Start | None:
 def _continues(previous: bytes, seq: int, time_unix_ms: int, actor: str, stored_hash: bytes, raw: bytes) -> bool:
     try:
         return hash_mutation(previous, seq, time_unix_ms, actor.encode(), raw) == stored_hash
-    except (AttributeError, TypeError, struct.error):
+    except AttributeError, TypeError, struct.error:
         return False  # damage changed a type or a sign

@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick_node.core import checks, limits
 from tallystick_node.core.logs import MutationEvent
@@ -136,7 +136,7 @@ class SqlStepTables:
             self._sql.execute(_STEP_UPSERT, _step_row(log_number, older))
         self.buffered[log_number, record.name] = record
 
-    def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord, None, None]:
+    def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord]:
         self._flush()
         query = f"{_STEPS} WHERE log = ? AND name >= ? ORDER BY name, attempt"
         with closing(self._sql.each(query, (log_number, prefix))) as rows:
@@ -220,7 +220,7 @@ class StepRead(NamedTuple):
     end: MutationEvent | None
 
 
-StepReturnValue: TypeAlias = tuple[str, int, bytes]
+type StepReturnValue = tuple[str, int, bytes]
 """Name, attempt and result (JSON text) of a completed step. A plain tuple, since a resuming agent needs thousands."""
 
 
@@ -343,7 +343,7 @@ class StepQueries:
             ]
             yield streams[0] if len(streams) == 1 else _first_of_each(streams)
 
-    def _newest(self, log: LogRecord, up_to: int, after: str, with_ends: bool) -> Generator[StepRead, None, None]:
+    def _newest(self, log: LogRecord, up_to: int, after: str, with_ends: bool) -> Generator[StepRead]:
         """Yield the newest attempt of each step that was started in one log up to a sequence number, by name."""
         rows = self._sql.each(
             f"{_STEPS_WITH_ENDS if with_ends else _STEPS} WHERE s.log = ? AND s.name > ? AND s.begun_seq <= ?"
@@ -364,7 +364,7 @@ class StepQueries:
         if newest is not _NONE:
             yield StepRead(newest, self._end(log, newest, event))
 
-    def _results(self, log: LogRecord, up_to: int, after: str) -> Generator[StepReturnValue, None, None]:
+    def _results(self, log: LogRecord, up_to: int, after: str) -> Generator[StepReturnValue]:
         """Yield the return values of steps that had ended in one log at a sequence number, by name.
 
         The checksum of a step's own row need not be verified. The mutation that ended the step proves the same: its
@@ -380,7 +380,7 @@ class StepQueries:
                     summed = event_sum(position, number, MUTATION, seq, time_unix_ms, hash_, body, names)
                     is_valid = summed == stored and name > last
                     result = completed_result(body, name, attempt)
-                except (TypeError, Malformed):  # it is missing or damaged
+                except TypeError, Malformed:  # it is missing or damaged
                     is_valid = False
                 if not is_valid:
                     raise DatabaseDamagedError(
@@ -460,7 +460,7 @@ def _turn_row(log_number: int, record: TurnRecord) -> tuple[Value, ...]:
     return (*row, row_sum(*row))
 
 
-def _first_of_each(streams: list[Generator[StepRead, None, None]]) -> Iterator[StepRead]:
+def _first_of_each(streams: list[Generator[StepRead]]) -> Iterator[StepRead]:
     """Merge steps by name. If several logs have a step, take it from the first of them."""
     last = ""
     for read in heapq.merge(*streams, key=lambda read: read.record.name):  # equal names keep the order of the streams

@@ -6,7 +6,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import Cancel, RunRecord, RunStatus
@@ -23,8 +23,6 @@ from tallystick_node.storage.state.workflow_schema import (
     checked_row,
     portable,
 )
-
-T = TypeVar("T")
 
 AGENT: Final = "namespace = ? AND agent = ?"
 _LOSSES_KEPT: Final = 10_000
@@ -159,7 +157,7 @@ class WorkflowRows:
             self._remember(run)
         return run
 
-    def _repeated(self, query: Callable[..., T], *arguments: object) -> T:
+    def _repeated[T](self, query: Callable[..., T], *arguments: object) -> T:
         """Run a query, unless no row has changed since its last answer. Workers and steps ask the same many times."""
         if self._answered_at != self._sql.changed_rows or len(self._answers) >= _ANSWERS_KEPT:
             self._answers.clear()

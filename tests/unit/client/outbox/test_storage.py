@@ -202,7 +202,7 @@ def test_what_is_not_what_was_written_is_found_out(tmp_path: Path) -> None:
         try:
             with opened(path) as file:
                 seen = contents(file)
-        except (Corrupt, Invalid):
+        except Corrupt, Invalid:
             found += 1
         else:
             assert seen == before, f"byte {at} was changed, and nobody saw it"

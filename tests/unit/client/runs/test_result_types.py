@@ -201,7 +201,6 @@ def test_each_annotation_is_resolved_by_itself() -> None:
     assert Types(Quoter()).convert("return", {"cents": 1}) == Quote(1)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are deferred since Python 3.14")
 def test_deferred_annotations_may_name_what_is_not_defined() -> None:
     source = """
 @tallystick.step

@@ -6,12 +6,9 @@ from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from itertools import permutations, product
 from random import Random
-from typing import TypeVar
 
 from tallystick.testing import Model, Operation
 from tallystick.testing.history import JSON, Consistency, Kind
-
-S = TypeVar("S", bound=Hashable)
 
 
 def ok(
@@ -114,13 +111,13 @@ def _take_effect(begun: Operation, state: dict[str, int | None], place: int, rng
     return replace(begun, argument=argument, outcome="ok", result=fits if begun.kind == "cas" else None, revision=place)
 
 
-def slow_linearizable(history: Sequence[Operation], model: Model[S]) -> bool:
+def slow_linearizable[S: Hashable](history: Sequence[Operation], model: Model[S]) -> bool:
     """By trying every order of every choice of undecided operations, for each key."""
     counted = [op for op in history if op.outcome != "failed" and (op.outcome == "ok" or op.changes)]
     return all(_slow_key([op for op in counted if op.key == key], model) for key in {op.key for op in counted})
 
 
-def _slow_key(operations: Sequence[Operation], model: Model[S]) -> bool:
+def _slow_key[S: Hashable](operations: Sequence[Operation], model: Model[S]) -> bool:
     choices = product(*[(True, False) if op.outcome == "undecided" else (True,) for op in operations])
     return any(
         fits(order, model)
@@ -138,7 +135,7 @@ def _keeps_real_time(order: Sequence[Operation]) -> bool:
     )
 
 
-def fits(order: Sequence[Operation], model: Model[S]) -> bool:
+def fits[S: Hashable](order: Sequence[Operation], model: Model[S]) -> bool:
     """Whether the operations can happen one after the other."""
     state = model.initial
     for op in order:

@@ -136,7 +136,7 @@ class OwnDocuments:
 
     async def rebuilt(
         self, _document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         assert not receipts
         self.may_renumber, self.is_exact = may_renumber, is_exact
         for part in self.parts:

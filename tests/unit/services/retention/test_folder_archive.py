@@ -8,7 +8,6 @@ import random
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -18,7 +17,6 @@ from tallystick_node.sim.disk import SimFiles
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.files import AppendFile, RealFiles
 
-T = TypeVar("T")
 NAME = "demo/ann/main/1-2.jsonl.gz"
 FOLDER = Path("/archive")
 
@@ -76,7 +74,7 @@ def held(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-async def at_once(work: Callable[[], T]) -> T:
+async def at_once[T](work: Callable[[], T]) -> T:
     return work()
 
 

@@ -38,7 +38,7 @@ class Files:
     async def list_ids(self, part: ArchivePart) -> list[bytes]:
         return [ID]
 
-    async def files(self, namespace: str, payload_id: bytes) -> AsyncGenerator[tuple[str, bytes], None]:
+    async def files(self, namespace: str, payload_id: bytes) -> AsyncGenerator[tuple[str, bytes]]:
         for name in self.names:
             yield name, b"content"
 

@@ -119,7 +119,7 @@ def test_a_changed_keyring_never_gives_another_key(path, master):
         path.write_bytes(good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :])
         try:
             found = read_keyring(FILES, path).open([master]).data_keys.newest
-        except (KeysError, UnknownFormatError):
+        except KeysError, UnknownFormatError:
             continue
         assert (found.key, found.stored.key_id) == (key.key, key.stored.key_id)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from tallystick_node.core.branches import Fork
 from tallystick_node.core.retention import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
@@ -16,7 +15,7 @@ from tallystick_node.storage.state.queries import At, AtCheckpoint, AtSeq, Head
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import START_MS, append, checkpoint, set_op, target
 
-Read: TypeAlias = Callable[[Database], object]
+type Read = Callable[[Database], object]
 
 BEGUN = step_begun_mutation("s", 0, b"", "")
 DONE = completed_mutation("s", 1, b'"done"', "")

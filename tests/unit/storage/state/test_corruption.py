@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import pytest
 
@@ -68,7 +68,7 @@ PAGE_BYTES = 512
 STATES = Subject(SubjectKind.STATE, "")
 MEMBERS = b"the members"
 
-Read: TypeAlias = Callable[[Database], object]
+type Read = Callable[[Database], object]
 
 
 def history() -> list[Command]:
@@ -416,7 +416,7 @@ def read_all(path: Path, asked: Sequence[Read]) -> tuple[list[object], bool]:
     """
     try:
         sql = sql_schema.open_read_only(path)
-    except (DatabaseDamagedError, UnknownFormatError):
+    except DatabaseDamagedError, UnknownFormatError:
         return [None] * len(asked), False
     with closing(sql):
         try:
@@ -439,7 +439,7 @@ def _read(database: Database, read: Read) -> object:
         value = read(database)
     except DatabaseDamagedError:
         return None
-    except (NotFound, Compacted):
+    except NotFound, Compacted:
         return MISSING
     return MISSING if value is None else value
 

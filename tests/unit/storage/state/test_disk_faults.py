@@ -113,7 +113,7 @@ def test_flipped_bytes_are_damage_or_nothing_but_never_a_bare_sqlite_error(tmp_p
                 file.write(bytes([dice.randrange(256)]))
         try:
             _read_all(copy)
-        except (StorageError, TallystickError):
+        except StorageError, TallystickError:
             detected += 1
     assert detected >= 30
 

@@ -10,15 +10,13 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
-from typing import Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class RunBlocking(Protocol):
     """Runs blocking work outside the event loop."""
 
-    def __call__(self, work: Callable[[], T]) -> Awaitable[T]: ...
+    def __call__[T](self, work: Callable[[], T]) -> Awaitable[T]: ...
 
 
 class ArchiveError(Exception):
@@ -45,7 +43,7 @@ class Archive(Protocol):
         ...
 
 
-async def run_in_daemon_thread(work: Callable[[], T]) -> T:
+async def run_in_daemon_thread[T](work: Callable[[], T]) -> T:
     """Run work in a daemon thread, so that an archive that hangs does not keep the process from exiting."""
     return await asyncio.get_running_loop().run_in_executor(_Daemons(), work)
 
@@ -53,7 +51,7 @@ async def run_in_daemon_thread(work: Callable[[], T]) -> T:
 class _Daemons(Executor):
     """Starts a daemon thread for each job."""
 
-    def submit(self, job: Callable[..., T], /, *args: object, **kwargs: object) -> Future[T]:
+    def submit[T](self, job: Callable[..., T], /, *args: object, **kwargs: object) -> Future[T]:
         """Start a job."""
         future: Future[T] = Future()
 

@@ -37,7 +37,7 @@ class PayloadFiles:
         """Return the ids of payloads that a part of a log refers to, including those in its first state."""
         return await asyncio.to_thread(_find_ids, part)
 
-    async def files(self, namespace: str, payload_id: bytes) -> AsyncGenerator[tuple[str, bytes], None]:
+    async def files(self, namespace: str, payload_id: bytes) -> AsyncGenerator[tuple[str, bytes]]:
         """Yield names and data of a payload's files, the manifest last, or nothing if the payload was deleted.
 
         A payload with references is never deleted. A state may also contain ids of payloads without references.

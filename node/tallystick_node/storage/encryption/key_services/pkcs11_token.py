@@ -179,7 +179,7 @@ def _read_pin(source: str, environment: Mapping[str, str]) -> tuple[str, str]:
                 status = os.fstat(file.fileno())
                 version = f"{status.st_ino}:{status.st_mtime_ns}"
                 pin = decode_text(file.read(KEY_FILE_BYTES)).strip()  # a misread PIN counts towards the token's lock
-        except (OSError, ValueError, RuntimeError):
+        except OSError, ValueError, RuntimeError:
             pin = ""
     if not (pin := pin.rstrip("\r\n")):
         raise KeyUnavailableError("the file or variable that `pin-source` names is missing, unreadable or empty")
@@ -223,6 +223,6 @@ class RefusedPins:
         try:
             with self.path.open("rb") as file:
                 found = json.loads(file.read(KEY_FILE_BYTES))
-        except (OSError, ValueError, RecursionError):
+        except OSError, ValueError, RecursionError:
             return {}
         return found if isinstance(found, dict) else {}

@@ -5,15 +5,12 @@ from __future__ import annotations
 import copy
 from collections.abc import Coroutine, Generator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from tallystick._model.json import JSON
 from tallystick._model.log import Appended, Consistency, Operation, OperationKind, Revision, Snapshot
 from tallystick._rpc.cancellation import Background
 from tallystick.contexts.views.claims import Claims
 from tallystick.errors import Conflict, Unavailable, Undecided
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -96,11 +93,11 @@ class Program:
 
 
 class _Pause:
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield
 
 
-def now(coroutine: Coroutine[object, None, T]) -> T:
+def now[T](coroutine: Coroutine[object, None, T]) -> T:
     """Runs a coroutine that waits for nothing."""
     try:
         coroutine.send(None)
