@@ -11,13 +11,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, TypeVar
 
 POLL_S: Final = 0.03
 """Pause between two calls of the condition, in seconds."""
 
+T = TypeVar("T")  # Releases have made this name public.
 
-async def eventually[T](look: Callable[[], Awaitable[T | None]], *, within_s: float, what: str) -> T:
+
+async def eventually(look: Callable[[], Awaitable[T | None]], *, within_s: float, what: str) -> T:  # noqa: UP047
     """Call `look` until its result is neither None nor False, and return it.
 
     Raises:
