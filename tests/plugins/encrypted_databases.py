@@ -3,12 +3,16 @@
     TEST_DATABASES=encrypted pytest tests/unit/storage/{state,test_vacuum.py} tests/unit/contexts/documents
 
 The tests' own process then encrypts each database below pytest's temporary folder, and `sqlite3.connect` opens it too.
+
+On Python 3.15, for which sqlcipher3 has no wheel, a test that needs that library is skipped.
 """
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import sqlite3
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -24,6 +28,13 @@ KEYS = DataKeys((DataKey(bytes(range(32)), WrappedKey(b"test key", datetime(2026
 """The same in each process."""
 
 plain_only = pytest.mark.skipif(IS_ON, reason="it depends on the bytes of a plain database")
+
+
+@pytest.fixture(scope="session", autouse=sys.version_info >= (3, 15) and not importlib.util.find_spec("sqlcipher3"))
+def skip_without_sqlcipher() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sqlcipher, "library", lambda: pytest.skip("it needs sqlcipher3"))
+        yield
 
 
 @pytest.fixture(scope="session", autouse=IS_ON)
