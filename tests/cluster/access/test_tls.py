@@ -184,6 +184,7 @@ def _answer(address: str, path: str) -> int:
         with urllib.request.urlopen(f"http://{address}/{path}", timeout=DEADLINE_S) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
+        error.close()
         return error.code
 
 

@@ -25,6 +25,7 @@ def _status(url: str) -> int:
         with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:  # noqa: S310 - our own node
             return int(answer.status)
     except urllib.error.HTTPError as error:
+        error.close()
         return error.code
 
 

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import get_args, get_origin, get_type_hints
+from typing import TypeVar, get_args, get_origin, get_type_hints
 
 import pytest
 
@@ -117,11 +117,16 @@ def function_of(member: object) -> Callable[..., object]:
     return function
 
 
+TYPE_VARIABLES = {name: TypeVar(name) for name in ("FirstT", "ModelT", "P", "ResultT", "SecondT")}
+"""Each function and class has its own, so they are compared by their names."""
+
+
 def returned(function: Callable[..., object]) -> object:
     """The type that it returns. (`get_type_hints` would read the parameters too, some of which are recursive.)"""
     late = {"Context": tallystick.Context, "StoredContext": tallystick.contexts.StoredContext}
     late |= {"Client": tallystick.Client, "SyncContext": sync.SyncContext, "SyncStoredContext": sync.SyncStoredContext}
     late |= {"SyncClient": sync.SyncClient}
+    late |= TYPE_VARIABLES
     alone = SimpleNamespace(__annotations__={"return": function.__annotations__["return"]})
     return get_type_hints(alone, {**vars(inspect.getmodule(function)), **late})["return"]
 
