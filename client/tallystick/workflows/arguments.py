@@ -79,6 +79,11 @@ class Arguments(NamedTuple):
             {"args": self.args, "kwargs": {name: self.kwargs[name] for name in sorted(self.kwargs)}}, self.identity
         )
 
+    @property
+    def has_order_of_keys(self) -> bool:
+        """Whether equal arguments may have another JSON text, because an object in them has several keys."""
+        return _has_several_keys([self.identity["args"], *cast("dict[str, JSON]", self.identity["kwargs"]).values()])
+
     def former_identities(self) -> dict[str, set[str]]:
         """Return the digests that `identity` had before a class gained optional fields, each with those classes."""
         return former_runs(self.values.objects, to_json(self.identity), digest_of)
@@ -87,7 +92,7 @@ class Arguments(NamedTuple):
         """Return these arguments with the identity of a stored run, or None if its JSON says that they are others."""
         identity = cast("dict[str, JSON]", without_details(stored))
         if (digest := digest_of(to_json(identity))) == digest_of(to_json(self.identity)):
-            return self
+            return self._replace(identity=_in_order(self.identity, identity))
         is_former = digest in formers and has_classes(classes_of(stored), formers[digest])
         return self._replace(identity=identity) if is_former else None
 
@@ -125,6 +130,19 @@ def without_details(stored: JSON) -> JSON:
     if not isinstance(stored, dict):
         return stored
     return {key: each for key, each in stored.items() if key not in (TRACE, "shapes", "inputs")}
+
+
+def _has_several_keys(value: JSON) -> bool:
+    if isinstance(value, dict):
+        return len(value) > 1 or any(map(_has_several_keys, value.values()))
+    return isinstance(value, list) and any(map(_has_several_keys, value))
+
+
+def _in_order(own: Any, stored: Any) -> Any:
+    """Return a value with the order of keys that an equal one has. Its `Secret` objects stay in their places."""
+    if isinstance(own, dict) and isinstance(stored, dict) and own.keys() == stored.keys():
+        return {key: _in_order(own[key], each) for key, each in stored.items()}
+    return [*map(_in_order, own, stored, strict=True)] if isinstance(own, list) and isinstance(stored, list) else own
 
 
 def _by_place(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """The nodes find a run by the JSON of its arguments, which says both too much and too little.
 
-A class may have gained an optional field since the run began, and another class may have the same JSON.
+An equal dict may have its keys in another order, a class may have gained an optional field since the run began, and
+another class may have the same JSON.
 """
 
 from __future__ import annotations
@@ -23,16 +24,15 @@ async def arguments_to_continue(
     Raises:
         Conflict: that run has an argument of another class.
     """
-    if not (own := classes_of(arguments.details)):
-        return arguments
-    allowed, formers = {*workflow.classes()}, arguments.former_identities()
-    if not (formers or has_lookalikes(allowed)):  # Most calls end here, and read nothing.
+    own = classes_of(arguments.details)
+    allowed, formers = ({*workflow.classes()}, arguments.former_identities()) if own else (set(), {})
+    if not (arguments.has_order_of_keys or formers or has_lookalikes(allowed)):  # Then nothing has to be read.
         return arguments
     with suppress(Denied, NotFound):
         async with aclosing(store.unfinished_arguments(agent, workflow.name)) as texts:
             async for text in texts:
                 if same := arguments.as_stored(stored := await store.load(text), formers):
-                    if other := other_class(classes_of(stored), own, allowed):
+                    if own and (other := other_class(classes_of(stored), own, allowed)):
                         raise lookalike_run(agent, workflow.name, other)
                     return same
     return arguments

@@ -231,7 +231,8 @@ class WorkflowStore:
         try:
             started = await self.start_with_texts(request, *self.texts_of(arguments))
         except Invalid as error:
-            stored = await self._arguments_of(request) if own and error.reason is Reason.KEY_REUSED else None
+            may_be_equal = error.reason is Reason.KEY_REUSED and not request.continues
+            stored = await self._arguments_of(request) if may_be_equal else None
             if not (stored and (former := arguments.as_stored(stored, arguments.former_identities()))):
                 raise
             started = await self.start_with_texts(request, *self.texts_of(former))

@@ -306,3 +306,41 @@ async def test_a_run_gets_a_warning_if_its_question_has_got_another_type(cluster
         assert (
             any("as_type or response_schema has changed" in each for each in (await run.info()).warnings) == is_changed
         )
+
+
+@tallystick.step(attempts=1)
+async def pay_salary(name, *, effect_key):
+    happened.append(name)
+    if happened == ["ann", "bob"]:
+        raise ConnectionError
+
+
+@tallystick.workflow(strict=True)
+async def payroll(_agent, given):
+    amounts = given[0]["amounts"] if isinstance(given, list) else given
+    for name in amounts:
+        await pay_salary(name)
+
+
+@pytest.mark.parametrize("wrap", [lambda it: it, lambda it: [{"amounts": it}]], ids=["dict", "nested"])
+@pytest.mark.parametrize("is_keyword", [False, True])
+@simulated()
+async def test_a_run_is_continued_by_an_equal_dict_with_another_order(cluster, client, wrap, is_keyword):
+    def run(amounts):
+        agent = client.agent("a")
+        return agent.run(payroll, given=wrap(amounts)) if is_keyword else agent.run(payroll, wrap(amounts))
+
+    with pytest.raises(ConnectionError):
+        await run({"ann": 1, "bob": 2})
+    await run({"bob": 2, "ann": 1})
+    assert (happened, [each.status async for each in client.runs()]) == (["ann", "bob", "bob"], ["done"])
+
+
+@simulated()
+async def test_a_known_id_takes_an_equal_dict_with_another_order(cluster, client):
+    start = client.agent("a").start
+    await start(payroll, {"ann": 1, "bob": 2}, id="june")
+    await start(payroll, {"bob": 2, "ann": 1}, id="june")
+    with pytest.raises(tallystick.Invalid, match="other arguments"):
+        await start(payroll, {"bob": 1, "ann": 2}, id="june")
+    assert [each.id async for each in client.runs()] == ["june"]
