@@ -1,4 +1,4 @@
-"""Find the classes that a stored error names, among those that this process already has."""
+"""Find the classes that a stored error names, among those that the program has imported."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Any, Final
 from weakref import WeakSet
 
+from tallystick._util.lazy_imports import import_pending
 from tallystick.runs.identity import module_name
 
 _LOCAL: Final = "<locals>"
@@ -52,6 +53,7 @@ def find_class(names: list[str], base: type, script: str = "") -> Any:
     """
     if found := _in_module(names, base):
         return found
+    import_pending(names[0])
     file, namesakes = (script if names[0] == "__main__" else names[0]).rpartition(".")[2], []
     for kind in _classes_named(names[1], base):  # It may be defined in a class or a function, or at run time.
         if class_name(kind) == names:

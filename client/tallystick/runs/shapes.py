@@ -41,6 +41,7 @@ from zoneinfo import ZoneInfo
 from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps
 from tallystick._model.shaped import Shape
+from tallystick._util.lazy_imports import import_pending
 from tallystick.errors import Invalid
 from tallystick.runs.annotated_classes import (
     Union,
@@ -275,6 +276,8 @@ class Shapes:
             self._classes[id(wanted)] = wanted, {kind.__name__: kind for kind in outermost_classes(wanted)}
         known = self._classes[id(wanted)][1]
         if name not in known:
+            if known and all(kind.__name__ != name for kind in with_subclasses(known.values())):
+                import_pending()
             family = with_subclasses(known.values())
             # A class with slots is made twice, and the later one counts.
             named = {(kind.__module__, kind.__qualname__): kind for kind in family if kind.__name__ == name}

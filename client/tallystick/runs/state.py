@@ -102,12 +102,15 @@ class StepState:
 
 def _typed(stored: JSON, types: Types) -> object:
     try:
-        return types.validate(STATE, decode(encode(stored)))
+        value = types.validate(STATE, decode(encode(stored)))
     except ValueError as error:
         raise Invalid(
             f"the agent's state does not fit the annotation of `state`: {error!s:.300}",
             reason=Reason.SCHEMA_VIOLATION,
         ) from error
+    if type(value).__name__ == "frozendict":  # `state |= ...` would only give the name another value.
+        raise Invalid("a step changes its `state` in place, which a frozendict doesn't allow. Annotate it as a dict")
+    return value
 
 
 @dataclass(frozen=True, slots=True)

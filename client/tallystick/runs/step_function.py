@@ -181,10 +181,9 @@ class StepFunction:
         try:
             return argument_json(value)
         except Invalid as error:
-            text = (
-                f"{self.label}: the argument {name!r}: {error.message}. Connections belong in globals. You can also "
-                "name the other parameters in identified_by, and then this one need not be JSON"
-            )
+            text = f"{self.label}: the argument {name!r}: {error.message}. Connections belong in globals"
+            if not self.once_per:
+                text += ". You can also name the other parameters in identified_by, and then this one need not be JSON"
             if _is_agent(value):
                 text = (
                     f"{self.label}: the argument {name!r} is an agent, but a step's arguments must be JSON. Define the "

@@ -1,7 +1,7 @@
 """Store an exception as JSON, and rebuild it for a continued run.
 
-Nothing is pickled or imported, and no `__init__` runs: an error comes back with those of its classes that this process
-already has. What could not be stored raises `Invalid` when it is read, so that the code never decides by a wrong value.
+Nothing is pickled, and no `__init__` runs: an error comes back with those of its classes that the program has imported,
+also lazily. What could not be stored raises `Invalid` when it is read, so that the code never decides by a wrong value.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from zoneinfo import ZoneInfo
 
 from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
+from tallystick._util.lazy_imports import import_pending
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
 from tallystick.runs.error_classes import (
@@ -202,6 +203,20 @@ def add_local_bases(error: BaseException, earlier: Container[type]) -> str:
                 "`except` that names it may be passed over. Check which way the run has taken, and define the class "
                 "outside the function"
             )
+    return ""
+
+
+def marker_warning(stored: dict[str, Any]) -> str:
+    """Return a warning if an error has a marker such as `NEVER = object()` that a replay can't find, or else ""."""
+    for each in _with_members(stored):
+        public = [(name, value) for name, value in each["attributes"].items() if not name.startswith("_")]
+        for name, value in (*public, *(("args", value) for value in each["args"])):
+            if value[0] == "marker" and _sentinel(*value[1:]) is None:
+                return (
+                    f"a replay raises a stored {each['classes'][0][1]}, but its attribute {name!r} has another object "
+                    "than before, so a comparison with `is` fails. Check which way the run has taken, and use a member "
+                    "of an enum as that marker"
+                )
     return ""
 
 
@@ -440,6 +455,10 @@ def _described(value: object, depth: int) -> list[Any]:
         return ["duration", value.days, value.seconds, value.microseconds]
     if isinstance(value, type):
         return ["class", class_name(value), module_name(value)]
+    if type(value) is object:
+        return ["marker", "", ""]
+    if class_name(type(value)) == ["builtins", "sentinel"]:
+        return ["marker", value.__module__, cast("Any", value).__name__]
     if depth >= _DEPTH:
         return ["lost"]
     if whole := _whole_container(value, depth):
@@ -533,6 +552,8 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
         case ["class", names, module]:
             if (kind := find_class(names, object, module)) is not None:
                 return kind
+        case ["marker", module, name] if (found := _sentinel(module, name)) is not None:
+            return found
         case ["duration", *parts]:
             return timedelta(*parts)
         case ["container", name, parts]:
@@ -557,6 +578,14 @@ def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
                 place.lstrip("_"), stored, rebuilt, others
             )
     return _Remains(place.lstrip("_"), stored, {}, None)
+
+
+def _sentinel(module: str, name: str) -> object:
+    """Return the `sentinel` of Python 3.15 with these names, or None."""
+    if module:
+        import_pending(module)
+    found = getattr(sys.modules.get(module), name, None)
+    return found if class_name(type(found)) == ["builtins", "sentinel"] else None
 
 
 def _has_private_fields(value: object) -> bool:

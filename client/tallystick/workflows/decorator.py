@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast, overload
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
 from tallystick._model.limit import Limit
+from tallystick._util.lazy_imports import names_in
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
@@ -304,7 +305,7 @@ def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
             yield found if any(found is each for each in starts) else found.declared
         elif issubclass(type(item), ModuleType) and id(item) not in seen:
             seen.add(id(item))
-            left += object.__getattribute__(item, "__dict__").values()
+            left += names_in(cast("ModuleType", item))
 
 
 def arrives_unchanged(workflow: Workflow[Any], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:

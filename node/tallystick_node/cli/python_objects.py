@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallystick._util.lazy_imports import names_in
 from tallystick._util.printable import printable
 from tallystick.schemas import Known, SchemaKnowledge, Upcaster
 from tallystick.workflows.decorator import workflows_in
@@ -30,7 +31,7 @@ def load_upcasters(text: str) -> list[SchemaKnowledge]:
         click.BadParameter: the module or name does not exist or can't be imported, or contains no such object.
     """
     module, name = _module(text)
-    found = vars(module).values() if not name else [_attribute(module, name)]
+    found = names_in(module) if not name else [_attribute(module, name)]
     listed = [part for item in found for part in (item if name and isinstance(item, Sequence) else [item])]
     known = [item for item in listed if isinstance(item, Known | Upcaster)]
     if not known or (name and len(known) != len(listed)):

@@ -135,3 +135,29 @@ async def test_concurrent_runs_catch_replayed_errors_of_the_classes_that_each_de
         runs = [await client.agent(name).start(pay_with_own_classes, is_in_group) for name in "abc"]
         assert [await run.result() for run in runs] == [True] * 3
     assert [(await run.info()).warnings for run in runs] == [()] * 3
+
+
+NEVER = object()
+
+
+@tallystick.step(attempts=1)
+async def refuse():
+    error = ValueError("refused")
+    error.retry_in = NEVER
+    raise error
+
+
+@tallystick.workflow
+async def gives_up(agent):
+    try:
+        await refuse()
+    except ValueError:
+        await agent.sleep(60)
+
+
+@simulated()
+async def test_a_run_warns_if_a_replayed_error_lacks_a_marker(cluster, client):
+    async with client.worker(gives_up):
+        run = await client.agent("a").start(gives_up)
+        await run.result()
+    assert ["'retry_in' has another object" in each for each in (await run.info()).warnings] == [True]

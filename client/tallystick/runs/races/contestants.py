@@ -172,7 +172,10 @@ class Contestant:
         self._news, self._released = asyncio.Event(), asyncio.Event()
         context = copy_context()
         context.run(_CONTESTANTS.set, (self, *_CONTESTANTS.get()))
-        self.task: Final = asyncio.create_task(coroutine, context=context)
+        # An eager task would make its first call before its rivals exist. Other factories may not know this option.
+        is_eager = getattr(asyncio.get_running_loop().get_task_factory(), "__module__", "") == "asyncio.tasks"
+        options: dict[str, Any] = {"eager_start": False} if is_eager else {}
+        self.task: Final = asyncio.create_task(coroutine, context=context, **options)
         self.task.add_done_callback(lambda _: self._goes_no_further())
         rivals.append(self)
 

@@ -21,7 +21,14 @@ from tallystick.runs.retries.handled_failures import unless_handled
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import EFFECTS
-from tallystick.runs.stored_errors import add_local_bases, class_warning, rebuilt_error, size_warning, stored_error
+from tallystick.runs.stored_errors import (
+    add_local_bases,
+    class_warning,
+    marker_warning,
+    rebuilt_error,
+    size_warning,
+    stored_error,
+)
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
@@ -92,7 +99,7 @@ def remembered_error(run: Run, stored: dict[str, Any]) -> Exception:
     if warning := add_local_bases(error, run.replay.earlier_error_classes) or class_warning(stored):
         run.replay.error_problem = warning
         run.warn(warning)
-    if warning := size_warning(stored):
+    for warning in filter(None, (size_warning(stored), marker_warning(stored))):
         run.warn(warning)
     return error
 
