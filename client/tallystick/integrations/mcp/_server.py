@@ -6,6 +6,7 @@ templates cannot separate the names of agent and checkpoint.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from typing import Any, Final
@@ -78,7 +79,9 @@ async def serve_stdio(server: Server[Any]) -> None:
         async with stdio_server() as (reading, writing):
             await server.run(reading, writing, server.create_initialization_options())
     except* BrokenPipeError:
-        pass
+        # The SDK's file still has the unsent reply, and Python would report that error again when it closes the file.
+        report = sys.unraisablehook
+        sys.unraisablehook = lambda ignored: None if ignored.exc_type is BrokenPipeError else report(ignored)
 
 
 class _Handlers:
