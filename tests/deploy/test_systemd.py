@@ -79,6 +79,12 @@ def system_calls(name: str) -> frozenset[str]:
     return frozenset().union(*map(system_calls, members))
 
 
+DENY_WRITE_EXECUTE = (
+    "import ctypes, os, sys; ctypes.CDLL(None).prctl(65, 1, 0, 0, 0); os.execvp(sys.argv[1], sys.argv[1:])"
+)
+"""Runs a command with PR_SET_MDWE, as `MemoryDenyWriteExecute` does from Linux 6.3 on."""
+
+
 @contextlib.contextmanager
 def traced(name: str, root: Path, variables: Mapping[str, str]) -> Iterator[subprocess.Popen[bytes]]:
     """Run the command of a unit, and check afterwards that it did nothing that the unit forbids."""
@@ -90,7 +96,8 @@ def traced(name: str, root: Path, variables: Mapping[str, str]) -> Iterator[subp
     own = dict([unit["Environment"].split("=")])
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
     environment = {**own, **inherited, "HOME": str(state), "TMPDIR": str(private), **variables}
-    with subprocess.Popen(["strace", "-Df", "-s0", "-o", file, *command], env=environment, cwd="/") as process:
+    tracing = [sys.executable, "-c", DENY_WRITE_EXECUTE, "strace", "-Df", "-s0", "-o", file]
+    with subprocess.Popen([*tracing, *command], env=environment, cwd="/") as process:
         try:
             yield process
         finally:
@@ -101,7 +108,9 @@ def traced(name: str, root: Path, variables: Mapping[str, str]) -> Iterator[subp
         unit["SystemCallFilter"]
     )
     assert set(re.findall(r" socket\((AF_\w+)", trace)) <= set(unit["RestrictAddressFamilies"].split())
-    assert not re.findall(r"PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace)
+    # Some builds of libffi ask for one such page when ctypes is imported, and do without it if the kernel refuses.
+    refused_page = r"mmap\(NULL, 4096, PROT_READ\|PROT_WRITE\|PROT_EXEC, .*(EACCES|unfinished)"
+    assert not re.findall(r"PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", re.sub(refused_page, "", trace))
     written = {path for path in re.findall(r'"(/[^"]+)", O_(?:WRONLY|RDWR)', trace) if "__pycache__" not in path}
     assert written
     assert not [
