@@ -13,7 +13,9 @@ from tallystick._shared.calls import calls_of
 from tallystick.agents.workflow_agent import workflow_log
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, Unavailable, Undecided
+from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.runs.lanes import own_lane
+from tallystick.runs.pitfalls import check_options
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.workflows.check import Checker
 from tallystick.workflows.decorator import Workflow
@@ -44,6 +46,7 @@ def run_sync[ResultT](
     Raises:
         Invalid: it is a coroutine function.
     """
+    check_options("run", function, args, resume=resume is not True, ttl_s=ttl_s != DEFAULT_TTL_S)
     if isinstance(function, Workflow):
         blocking = Blocking(partial(agent.__class__, portal), portal.submit)
         run, ref, fence = inner.client._run_workflow, inner._ref, inner._fence  # noqa: SLF001

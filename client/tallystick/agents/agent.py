@@ -76,7 +76,7 @@ from tallystick.runs.lasting import marking
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limits.limit_block import LimitBlock
 from tallystick.runs.pause import Pause, PauseLeases
-from tallystick.runs.pitfalls import used_outbox_in_workflow
+from tallystick.runs.pitfalls import check_options, used_outbox_in_workflow
 from tallystick.runs.questions import Questions
 from tallystick.runs.races.first import first
 from tallystick.runs.scope import CURRENT, record_use
@@ -1011,6 +1011,7 @@ class Agent:
             Invalid: The function has no name, an argument is not JSON, or the function is of the wrong kind for this
                 client. The asyncio client runs coroutine functions, and the blocking client runs plain functions.
         """
+        check_options("run", function, args, resume=resume is not True, ttl_s=ttl_s != DEFAULT_TTL_S)
         if isinstance(function, Workflow):
             run = self.client._run_workflow  # noqa: SLF001
             ran = run(self._ref, self._fence, function, args, kwargs, resume=resume, ttl_s=ttl_s)
@@ -1676,6 +1677,8 @@ class Agent:
         """
         timezone = str(timezone) if isinstance(timezone, tzinfo) else timezone
         check_text(name=name, cron=cron, timezone=timezone)
+        if isinstance(workflow, Workflow):
+            check_options("schedule", workflow, args, cron=True, timezone=timezone != "UTC")
         return await handle.schedule(
             self._workflows, self._ref, name, *stored_call(workflow, args, kwargs), cron, timezone, workflow
         )

@@ -6,6 +6,7 @@ import functools
 import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -78,6 +79,9 @@ def _annotations_in(wanted: Any, seen: dict[int, object], *, is_deep: bool) -> I
     inner, origin = list(typing.get_args(wanted)), typing.get_origin(wanted) or wanted
     if type(origin).__name__ == "TypeAliasType":
         inner.append(origin.__value__)
+    elif isinstance(origin, typing.TypeVar):
+        with suppress(NameError):  # Its bound may exist only for type checkers.
+            inner += [origin.__bound__, *origin.__constraints__]
     elif isinstance(origin, type) and stored_fields(origin) is not None:
         if is_deep and hasattr(origin, "model_fields"):
             inner += [field.annotation for field in origin.model_fields.values()]

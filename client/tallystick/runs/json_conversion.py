@@ -88,6 +88,12 @@ class Types:
             self._is_json[name] = _is_json_type(self._annotation(name))
         return self._is_json[name]
 
+    def is_scalar(self, name: str) -> bool:
+        """Return whether the annotation of a parameter allows only texts, numbers, truth values or None."""
+        wanted = self._annotation(name)
+        members = typing.get_args(wanted) if isinstance(wanted, types.UnionType) else (wanted,)
+        return all(typing.get_origin(it) is typing.Literal or any(it is each for each in SCALARS) for it in members)
+
     def result_json(self, result: object) -> JSON:
         """Return what is stored for a result of the function, and log once if it will not come back as it is."""
         stored, is_exact = to_json(result), False

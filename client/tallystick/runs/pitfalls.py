@@ -8,12 +8,14 @@ from __future__ import annotations
 import functools
 import logging
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sized
+from contextlib import suppress
 from typing import Any, Final
 
 from tallystick._frameworks import graph_task
 from tallystick._model.digests import digest_of
 from tallystick._model.json import encode
+from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
 
 _REMEMBERED: Final = 1000
@@ -193,6 +195,18 @@ def attribute_names(owner: object) -> list[str]:
         *getattr(owner, "__dict__", ()),
         *(name for kind in type(owner).__mro__ for name in vars(kind).get("__slots__", ())),
     ]
+
+
+def check_options(method: str, function: Callable[..., object], args: Sized, **is_given: bool) -> None:
+    """Warn if a method has taken a keyword as its own option, although the function that it runs has that parameter."""
+    for name in filter(is_given.get, is_given):
+        with suppress(TypeError, ValueError):  # Not every callable has a signature.
+            parameters = signature(function).parameters
+            if name in [*parameters][1 + len(args) :]:
+                warn_once(
+                    f"`{name}` is an option of agent.{method}, so the parameter of that name in "
+                    f"{getattr(function, '__name__', 'the function')} doesn't get this value. Rename the parameter"
+                )
 
 
 def plain_fields(owner: Any) -> dict[str, str]:

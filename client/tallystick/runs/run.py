@@ -22,6 +22,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.changes.former_calls import Values, former_once_name
+from tallystick.runs.disguised_inputs import disguised_input
 from tallystick.runs.first_arguments import make_identified
 from tallystick.runs.hidden_fields import marks_with_subclass_fields
 from tallystick.runs.identity import (
@@ -172,6 +173,11 @@ class Run:
         self._has_steps = True
         if self._own_use:
             pitfalls.used_agent_outside_steps(self._own_use)
+        if problem := disguised_input(step_call):
+            text = f"step {step.label} may get the result of another call, since {problem}"
+            if replay.divergence.is_strict:
+                raise Invalid(text, metadata={"step": step.label})
+            self.warn(text)
 
         async def make(call: Call) -> JSON:
             async with self._holding_state(call, step) if step.takes_state else nullcontext():

@@ -391,8 +391,16 @@ def made_defaults(value: Any, stored: Any, path: str = "") -> Iterator[tuple[str
 
 def has_factories(kind: Any) -> bool:
     """Return whether a class has a default that may differ from one object to the next."""
-    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else getattr(kind, "model_fields", {}).values()
-    return any(callable(each.default_factory) and each.default_factory not in (list, dict, set) for each in fields)
+    return bool(fields_with_factories(kind))
+
+
+def fields_with_factories(kind: Any) -> set[str]:
+    """Return the names of the fields that have such a default."""
+    fields = getattr(kind, "model_fields", {})
+    if dataclasses.is_dataclass(kind):
+        fields = {each.name: each for each in dataclasses.fields(kind)}
+    factories = {name: each.default_factory for name, each in fields.items()}
+    return {name for name, each in factories.items() if callable(each) and each not in (list, dict, set)}
 
 
 def one_way_aliases(kind: Any) -> dict[str, tuple[str, str]]:

@@ -70,6 +70,11 @@ class StepState:
         spare: SpareCopies | None = None,
         fill: Callable[[object, JSON], tuple[JSON, bool]] | None = None,
     ) -> None:
+        if isinstance(stored, dict) and types.is_scalar(STATE):  # As a tool, it would get {} in place of an argument.
+            raise Invalid(
+                "the parameter `state` of a step gets the agent's state, which doesn't fit its annotation. Rename the "
+                "parameter if it means something else"
+            )
         self._stored, self._types = stored, types
         self._copy = _StateCopy(stored, {} if spare is None else spare, types) if types.is_json(STATE) else None
         value = self._copy.value if self._copy else _typed(stored, types)

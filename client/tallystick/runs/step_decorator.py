@@ -142,7 +142,9 @@ def step(
         limit_units: How much of the limit's rate an attempt uses up: a number, a parameter, or such a function.
 
     Raises:
-        Invalid: The options don't fit the function, or another function already has this name.
+        Invalid: The options don't fit the function, or another function already has this name. In a strict run, a call
+            is also refused if it could get another one's result: a function has a plain argument named `cls` or `self`,
+            or a step without `name` is a `partial` with positional values or has a decorator without `functools.wraps`.
     """
 
     def decorate(target: Callable[..., Any]) -> Any:

@@ -180,3 +180,93 @@ def test_a_cached_property_of_a_captured_model_is_no_change(caplog, is_changed):
     use()
     variables.warn_if_changed("a step")
     assert ("the captured variable model has changed" in caplog.text) == is_changed
+
+
+async def fare(cls):
+    return cls
+
+
+async def translate(language):
+    return language
+
+
+def timed(function):
+    async def wrapper(*args, **kwargs):
+        return await function(*args, **kwargs)
+
+    return wrapper
+
+
+class Fares:
+    @classmethod
+    @tallystick.step
+    async def lowest(cls):
+        return "de"
+
+
+DISGUISED = {
+    "`cls` counts as the object": lambda: tallystick.step(fare)("de"),
+    "arguments of its partial": lambda: tallystick.step(partial(translate, "de"))(),
+    "Use functools.wraps": lambda: tallystick.step(timed(translate))("de"),
+}
+CLEAR = {
+    "class method": Fares.lowest,
+    "keyword": lambda: tallystick.step(partial(translate, language="de"))(),
+    "name": lambda: tallystick.step(name="in-german")(partial(translate, "de"))(),
+}
+
+
+async def call_one(_agent, key):
+    return await (DISGUISED | CLEAR)[key]()
+
+
+lenient = tallystick.workflow(name="lenient")(call_one)
+strict = tallystick.workflow(name="strict", strict=True)(call_one)
+
+
+@pytest.mark.parametrize("problem", DISGUISED)
+@simulated()
+async def test_a_step_whose_calls_look_alike_gives_a_warning_or_is_refused(cluster, client, problem):
+    async with client.worker(lenient, strict):
+        run = await client.agent("a").start(lenient, problem)
+        assert await run.result() == "de"
+        assert [problem in each for each in (await run.info()).warnings] == [True]
+        with pytest.raises(tallystick.Invalid, match=problem):
+            await (await client.agent("b").start(strict, problem)).result()
+
+
+@pytest.mark.parametrize("key", CLEAR)
+@simulated()
+async def test_their_clear_siblings_are_accepted(cluster, client, key):
+    assert await client.agent("a").run(strict, key) == "de"
+
+
+@tallystick.step
+async def ship(state: str | None):
+    happened.append(state)
+
+
+@simulated()
+async def test_a_parameter_named_state_that_means_something_else_is_refused(cluster, client):
+    async def shipping(_agent):
+        await ship()
+
+    with pytest.raises(tallystick.Invalid, match="Rename the parameter"):
+        await client.agent("a").run(shipping)
+    assert happened == []
+
+
+@tallystick.workflow
+async def grant(_agent, ttl_s=86400, timezone="UTC"):
+    return ttl_s
+
+
+@simulated()
+async def test_an_option_that_hides_a_parameter_gives_a_warning(cluster, client, caplog):
+    agent = client.agent("a")
+    assert await agent.run(grant, 60, ttl_s=30) == 60
+    assert "is an option" not in caplog.text
+    await agent.run(grant, ttl_s=60)
+    await agent.schedule("daily", grant, cron="0 3 * * *", timezone="Asia/Tokyo")
+    assert "`ttl_s` is an option of agent.run" in caplog.text
+    assert "`timezone` is an option of agent.schedule" in caplog.text

@@ -1,7 +1,8 @@
 """Values of different classes can have the same JSON, and a run must not take one for the other."""
 
 import enum
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
+from itertools import count
 
 import pytest
 from pydantic import BaseModel
@@ -344,3 +345,40 @@ async def test_a_known_id_takes_an_equal_dict_with_another_order(cluster, client
     with pytest.raises(tallystick.Invalid, match="other arguments"):
         await start(payroll, {"bob": 1, "ann": 2}, id="june")
     assert [each.id async for each in client.runs()] == ["june"]
+
+
+@dataclass
+class Stamped:
+    number: int
+    stamp: int = field(default_factory=count().__next__)
+
+
+@tallystick.workflow
+async def fulfil(_agent, order: Stamped):
+    raise ConnectionError
+
+
+@simulated()
+async def test_a_call_warns_if_only_a_default_factory_keeps_it_from_retrying_a_run(cluster, client, caplog):
+    for number, is_warned in ((1, False), (2, False), (1, True)):
+        with pytest.raises(ConnectionError):
+            await client.agent("a").run(fulfil, Stamped(number))
+        assert ("with a default_factory (stamp)" in caplog.text) == is_warned
+
+
+@tallystick.step(identified_by="isbn")
+async def extract[T: BaseModel](kind: type[T], isbn) -> T:
+    return kind(isbn=isbn)
+
+
+@tallystick.workflow
+async def extracting(agent):
+    happened.append(await extract(Book, "1"))
+    await agent.sleep(60)
+
+
+@simulated()
+async def test_a_result_keeps_its_class_under_a_type_parameter(cluster, client):
+    async with client.worker(extracting):
+        await (await client.agent("a").start(extracting)).result()
+    assert happened == [Book(isbn="1")] * 2
