@@ -159,6 +159,7 @@ async def test_nodes_die_with_a_dev_that_is_killed(tmp_path: Path) -> None:
         killed.process.kill()
         await killed.process.wait()
         assert killed.children_gone()
+        await killed.process.communicate()  # Otherwise its pipe stays open, and a later test gets the warning.
 
 
 @pytest.mark.long
