@@ -11,6 +11,8 @@ from typing import Any
 
 from agents import InputGuardrailResult, InputGuardrailTripwireTriggered, UserError
 
+from tallystick.runs.retries.failures import cancels_of_task
+
 type _Run = Callable[..., Awaitable[InputGuardrailResult]]
 
 
@@ -52,8 +54,12 @@ class InputVerdicts:
 
     async def unwrapping[T](self, work: Awaitable[T]) -> T:
         """Await the SDK's run. If `wait` has raised a guardrail's error in a tool, the SDK would blame that tool."""
+        cancels = cancels_of_task()
         try:
             return await work
+        except asyncio.CancelledError:  # A streamed run may cancel itself for that error, and not report it.
+            if cancels_of_task() > cancels or not isinstance(self._objection, Exception):
+                raise
         except UserError as error:
             if self._objection is None or error.__cause__ is not self._objection:
                 raise
