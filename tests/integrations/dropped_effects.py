@@ -275,6 +275,9 @@ class DroppedEffects:
                 await cluster.sleep(5)
                 await run.cancel()
                 await has_status(run, "cancelled")
+            # The SDK of OpenAI awaits a tool under `asyncio.shield`, which reports this error to the loop too.
+            with suppress(ValueError):
+                cluster.loop.failures.remove("ConnectionError exception in shielded future: ConnectionError()")
             return (await run.info()).warnings
 
         PROGRAM["body"] = lambda _agent: self.call(pay, **ATTEMPTS)
