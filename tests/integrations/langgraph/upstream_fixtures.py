@@ -7,6 +7,7 @@ import secrets
 
 import pytest
 
+from tallystick import Conflict
 from tallystick.integrations.langgraph import TallystickSaver, TallystickStore
 
 _REPLACED = {"sync_checkpointer", "async_checkpointer", "sync_store", "async_store"}
@@ -17,6 +18,13 @@ _OWN_CLASSES = [
     ("tests.test_pregel", "Input"),
     ("tests.test_pydantic", "FunctionalState"),
 ]
+_WITH_TWO_WRITERS = {
+    "test_a_run_keeps_its_own_writes_after_an_aupdate_made_next_to_it",
+    "test_a_run_keeps_its_own_writes_after_an_update_made_during_it",
+    "test_an_aupdate_next_to_a_run_does_not_read_the_runs_later_writes",
+    "test_an_update_during_a_run_does_not_read_the_runs_later_writes",
+}
+"""They expect two writers to fork a thread, which the saver promises to refuse."""
 
 
 def _made(kind, **options):
@@ -50,3 +58,6 @@ async def async_store():
 
 def pytest_collection_modifyitems(items):
     items[:] = [item for item in items if not _REPLACED.isdisjoint(item.fixturenames)]
+    for item in items:
+        if item.originalname in _WITH_TWO_WRITERS:
+            item.add_marker(pytest.mark.xfail(reason="the second writer is refused", raises=Conflict, strict=True))
