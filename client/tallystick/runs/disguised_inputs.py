@@ -19,11 +19,8 @@ _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYW
 def disguised_input(call: StepCall) -> str:
     """Return a problem if something that looks like an argument or a step's name doesn't identify its call, or ""."""
     step, function = call.step, call.step.function
-    if (name := step.owner_parameter) and name not in step.once_per and name in (step.identified_by or [name]):
-        value, own_name = call.arguments[name], getattr(function, "__qualname__", "").rpartition("<locals>.")[2]
-        is_class_method = isinstance(value, type) and "." in own_name
-        if step.identified_by != () and (type(value) in _PLAIN if name == "self" else not is_class_method):
-            return f"its parameter `{name}` counts as the object of a method and not as an argument. Rename it"
+    if (name := step.owner_parameter) and _is_taken_for_owner(call, name):
+        return f"its parameter `{name}` counts as the object of a method and not as an argument. Rename it"
     if step.name is not None:
         return ""
     if isinstance(function, partial) and any(type(each) in _PLAIN for each in function.args):
@@ -32,3 +29,14 @@ def disguised_input(call: StepCall) -> str:
     if kinds and kinds <= {*_VARIADIC} and any(map(inspect.isfunction, captured(inspect.unwrap(function)).values())):
         return "it has the name of a decorator's inner function. Use functools.wraps there, or give the step a name"
     return ""
+
+
+def _is_taken_for_owner(call: StepCall, name: str) -> bool:
+    """Return whether `self` or `cls` has an ordinary argument that was meant to identify the call."""
+    step, value = call.step, call.arguments[name]
+    if name in step.once_per or (step.identified_by is not None and name not in step.identified_by):
+        return False
+    if name == "self":
+        return type(value) in _PLAIN
+    is_in_class = "." in getattr(step.function, "__qualname__", "").rpartition("<locals>.")[2]
+    return not (is_in_class and isinstance(value, type))
