@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import importlib
-import os
-import re
 import sys
 import types
 from contextlib import suppress
 from functools import lru_cache
-from pathlib import Path
 from typing import Any, Final
 
+from tallystick._util.library_files import is_of_library
+
 _LAZY: Final[Any] = getattr(types, "LazyImportType", None)
-_LIBRARY: Final = re.compile(f"(site|dist)-packages|^{re.escape(str(Path(os.__file__).parent))}")
 
 
 def _resolved(value: Any) -> object:
@@ -34,7 +32,7 @@ def _is_of_program(module: object) -> bool:
     if _LAZY is None or not issubclass(type(module), types.ModuleType):
         return False
     file = object.__getattribute__(module, "__dict__").get("__file__")
-    return isinstance(file, str) and not _LIBRARY.search(file)
+    return isinstance(file, str) and not is_of_library(file)
 
 
 def import_pending(wanted: str = "") -> None:

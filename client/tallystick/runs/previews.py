@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.json import JSON, encode
+from tallystick._util.library_files import is_of_library
 from tallystick._util.printable import one_line
 from tallystick.secrets.redaction import Redaction
 
@@ -33,7 +34,6 @@ _CREDENTIAL: Final = re.compile(
 _SEARCHED_CHARS: Final = 20 * PREVIEW_CHARS
 _PLACE: Final = re.compile(r"^(\w+ at )(.+?)(?=:\d)")
 _PACKAGE: Final = str(Path(__file__).parents[1]) + os.sep
-_LIBRARY: Final = re.compile(f"(site|dist)-packages|^<frozen|^{re.escape(str(Path(traceback.__file__).parent))}")
 
 
 def preview_of(arguments: Mapping[str, JSON], guard: Guard | None) -> str:
@@ -55,7 +55,7 @@ def error_line(error: BaseException, guard: Guard | None, raised: BaseException 
     """
     stack = traceback.extract_tb((raised or error).__traceback__)
     frames = [each for each in stack if not each.filename.startswith(_PACKAGE)]
-    own = [each for each in frames if not _LIBRARY.search(each.filename)] or frames
+    own = [each for each in frames if not is_of_library(each.filename)] or frames
     place = f" at {own[-1].filename}:{own[-1].lineno}" if own else ""
     try:
         text = str(error).encode(errors="replace").decode()
