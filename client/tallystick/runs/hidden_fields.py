@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
+from string.templatelib import Template
 from typing import Any, Final
 
 from tallystick._model.conversion import is_model, parts_of, to_json
@@ -21,6 +22,11 @@ HIDDEN: Final = "a secret, an excluded field, a private attribute or a field of 
 def is_secret(value: object) -> bool:
     """Return whether Pydantic writes asterisks for a value."""
     return hasattr(type(value), "get_secret_value")
+
+
+def has_template(value: object) -> bool:
+    """Return whether a value is or contains a template string, whose text has no JSON at all."""
+    return any(isinstance(each, Template) for each in _parts([value]))
 
 
 def content_hash(values: Iterable[object]) -> int:

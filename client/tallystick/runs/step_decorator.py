@@ -121,7 +121,7 @@ def step(
             change between replays, as a prompt does with a deploy, and need not be JSON. With `()`, calls are known
             only as the first, second and third, so they must not overlap. If a call with an `effect_key` is unfinished
             and its other arguments have changed, it is first repeated with the stored ones, and the run gets a warning.
-            Only arguments that are JSON are stored, so pass a prompt as a `str` and not as a template string.
+            Only arguments that are JSON are stored for that, so such a step refuses template strings.
             After `retry`, a strict run instead asks a person whether that call has happened.
         attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
             `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`. The last

@@ -23,7 +23,7 @@ from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.forks import EndingForks
-from tallystick.runs.hidden_fields import is_secret, loses_content
+from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
 from tallystick.runs.identity import ONCE_PER, STEP_LABELS, check_label, function_name, once_name, stored_label
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
@@ -128,7 +128,19 @@ class StepFunction:
         # A default such as the marker NOT_GIVEN says nothing, and need not be JSON.
         required = passed if self.identified_by is None else passed & set(self.identified_by)
         names = None if self.takes_key else self.identified_by  # With a key, the others are stored for a repetition.
-        return StepCall(self, bound.arguments, self.as_json(bound.arguments, names, required))
+        given = self.as_json(bound.arguments, names, required)
+        if self.takes_key:
+            self._check_unstored(bound.arguments, passed - given.keys() - {self.owner_parameter})
+        return StepCall(self, bound.arguments, given)
+
+    def _check_unstored(self, arguments: Mapping[str, object], names: Collection[str]) -> None:
+        """A connection may be left out, but a text that changes would reach the service under its old key."""
+        if templates := sorted(name for name in names if has_template(arguments[name])):
+            raise _refused(
+                self.label,
+                f"has an effect_key, so it stores its arguments to repeat an unfinished call, but {templates[0]!r} has "
+                "a template string, which can't be stored. Pass a str, or build the template inside the step",
+            )
 
     def as_json(
         self, arguments: Mapping[str, object], names: Collection[str] | None, required: Collection[str] = ()

@@ -149,6 +149,22 @@ async def test_a_repeated_call_gets_no_stored_argument_that_has_lost_content(clu
     assert "is repeated with its effect_key, but with new arguments" in caplog.text
 
 
+@pytest.mark.parametrize("text", [t"pay {7}", [{"content": t"pay {7}"}]], ids=["plain", "nested"])
+@simulated()
+async def test_a_template_string_is_refused_where_a_repeated_call_would_need_it(cluster, client, text):
+    @tallystick.step(identified_by=())
+    async def think(text):
+        return "thought"
+
+    async def transfers(agent):
+        happened.append(await think(text))
+        await transfer(text)
+
+    with pytest.raises(tallystick.Invalid, match="'payout' has a template string, which can't be stored"):
+        await client.agent("a").run(transfers)
+    assert happened == ["thought"]
+
+
 @simulated()
 async def test_a_repeated_call_logs_that_its_stored_argument_has_lost_a_type(cluster, client, caplog):
     await repeat_transfer(client, {"amount": Decimal("1.5")}, {"amount": Decimal("2.5")})
