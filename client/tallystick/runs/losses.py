@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final, NamedTuple
@@ -27,6 +27,7 @@ class Loss(NamedTuple):
     is_ambiguous: bool = False
     is_text_in_union: bool = False
     lacks_maxlen: bool = False
+    lacks_factory: bool = False
 
     def described(self, remedy: str) -> str:
         """Return what happens, and what to do about it. `remedy` says how to keep a type."""
@@ -48,6 +49,11 @@ class Loss(NamedTuple):
             )
         if self.lacks_maxlen:
             return "a deque that a run gets without its maxlen, so it grows without limit. Cut a list to length instead"
+        if self.lacks_factory:
+            return (
+                "a defaultdict that a run gets with the default of its annotation, in place of its own factory. Use a "
+                "plain dict, and pass the default to its method get"
+            )
         if self.lacks_keys:
             return (
                 "a dict with keys that its annotation doesn't list, and a run gets it without them. "
@@ -95,6 +101,8 @@ def first_loss(given: Any, restored: Any) -> Loss | None:
         return first_loss(given.tzinfo, restored.tzinfo)
     if kind is deque and given.maxlen not in (None, restored.maxlen):
         return Loss("deque", "deque", lacks_maxlen=True)
+    if kind is defaultdict and given.default_factory != restored.default_factory:
+        return Loss("defaultdict", "defaultdict", lacks_factory=True)
     if kind in SCALARS or (both := _parts(given, restored)) is None:
         return None if given == restored else Loss(kind.__qualname__, kind.__qualname__)
     if len(both[0]) != len(both[1]):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import sys
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, NewType
@@ -160,6 +160,8 @@ def test_the_log_names_a_value_that_json_loses_without_showing_it(caplog: pytest
         (date | str, "2027-01-01", "a string that a run gets as date"),
         (dict[str, list[date | str]], {"due": ["soon", "2027-01-01"]}, "a string that a run gets as date"),
         (deque[int], deque([1], maxlen=2), "without its maxlen"),
+        (defaultdict[str, int], defaultdict(float), "in place of its own factory"),
+        (defaultdict[str, list[int]], defaultdict(list, a=[1]), ""),
         (date | str, "soon", ""),
         (date | None, "2027-01-01", ""),
         (dict[str, date] | str, {"due": "2027-01-01"}, ""),
