@@ -28,6 +28,7 @@ SCRIPTS = {
     "buy": [[("pay", 9), ("pay", 9)], [("refund", 5)]],
     "wait": [[("pay", 1), ("pay", 0)]],
     "twice": [[("pay", 3)], [("pay", 4)]],
+    "again": [[("pay", 3)], [("refund", 5)], [("pay", 3)]],
     "both": [[("pay", 3), ("pay", 4)]],
     "fail": [[("pay", 2)]],
 }
@@ -147,6 +148,19 @@ class DurableScenario:
             assert (usage["input_tokens"], usage["output_tokens"]) == (3 * INPUT_TOKENS, 3 * OUTPUT_TOKENS)
 
         simulate(scenario)
+
+    @pytest.mark.slow
+    @pytest.mark.parametrize(("text", "is_repeated"), [("again", True), ("buy", False), ("twice", False)])
+    def test_a_run_warns_if_a_later_reply_repeats_a_call_that_has_used_a_key(self, text, is_repeated):
+        async def scenario(_cluster, client):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, text)
+                if await _waits_or_ends(run) == "waiting":
+                    await client.answer((await anext(client.questions())).id, self.answer(approves=True))
+                await run.result()
+            return (await run.info()).warnings
+
+        assert ["tool 'pay' again with the same" in each for each in simulate(scenario)] == [True] * is_repeated
 
     @pytest.mark.slow
     def test_a_cancel_warns_if_it_takes_back_what_a_finished_tool_has_planned(self):

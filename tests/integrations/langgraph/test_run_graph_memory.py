@@ -103,6 +103,48 @@ def test_two_graphs_of_one_run_share_the_default_thread_only_with_a_warning(opti
     assert ["continues the thread of another graph" in each for each in PROGRAM["warnings"]] == [True] * warnings
 
 
+CARRIED_OVER = "continues the default thread"
+
+
+@pytest.mark.parametrize(
+    ("options", "asks", "counts", "warnings"),
+    [
+        (lambda _item: {}, False, [2, 4], 1),
+        (lambda _item: {}, True, [2, 4], 0),
+        (lambda item: {"key": item}, False, [2, 2], 0),
+        (lambda _item: {"config": {"configurable": {"thread_id": "ann"}}}, False, [2, 4], 0),
+    ],
+    ids=["items", "chat", "keys", "named thread"],
+)
+def test_a_loop_warns_if_one_item_gets_the_messages_of_another(options, asks, counts, warnings, caplog):
+    async def body(agent):
+        seen = []
+        for item in ("first", "second"):
+            if asks:
+                await agent.ask(f"What is {item}?")
+            state = await run_graph(agent, chat("writer"), {"messages": [("user", item)]}, **options(item))
+            seen.append(len(state["messages"]))
+        return seen
+
+    assert execute(body, answers=[True] * 2 * asks) == counts
+    assert caplog.text.count(CARRIED_OVER) == warnings
+
+
+@pytest.mark.parametrize("key", [None, "item"])
+def test_a_key_that_comes_again_in_another_run_gives_a_warning(key):
+    @tallystick.workflow(strict=True)
+    async def job(agent, key):
+        await run_graph(agent, chat("writer"), {"messages": [("user", "Go.")]}, key=key)
+
+    async def scenario(_cluster, client):
+        async with client.worker(job):
+            for _ in range(2):
+                await (run := await client.agent("jobs").start(job, key)).result()
+        return (await run.info()).warnings
+
+    assert [CARRIED_OVER in each for each in simulate(scenario)] == [True] * bool(key)
+
+
 def test_the_graph_of_another_run_gives_that_warning_too():
     @tallystick.workflow(strict=True)
     async def job(agent, name):

@@ -64,7 +64,7 @@ from tallystick.runs.previews import preview_of
 from tallystick.runs.races.contestants import contestants_in, contestants_of
 from tallystick.runs.retries.failed_calls import warn_before_repeat
 from tallystick.runs.retry import RetryPolicy
-from tallystick.runs.scope import Scope
+from tallystick.runs.scope import Action, Scope
 from tallystick.runs.step_function import step_function
 from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask
@@ -236,7 +236,7 @@ class Loop:
                 _scope().blocking_agent = partial(_blocking_agent, ToolPortal(), outer.run.cancels.new_task())
             work = body
             if is_tool and outer.run.workflow:
-                check_rerun = partial(self.reruns.check_key, label, arguments=model_output_digest(arguments))
+                check_rerun = partial(self._check_key, label, model_output_digest(arguments))
                 work = partial(call_checked, _scope(), label, body, check_rerun)
             execution = execution_of(outer)
             has_limit = bool(self.options and self.options.model.limit)
@@ -303,6 +303,10 @@ class Loop:
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
+
+    def _check_key(self, tool: str, arguments: str, action: Action) -> Invalid | None:
+        self.reruns.check_tool(tool, action, arguments, self.tool_calls.reply_number)
+        return self.reruns.check_key(tool, action, arguments)
 
     def _may_have_missed_turns(self) -> bool:
         """Return whether a retry continues this turn, and it was the run's last. A batch has saved the later ones."""

@@ -1,4 +1,4 @@
-"""Keep an agent or a graph that the code runs again after an error from repeating an effect with another key."""
+"""Notice an effect that is repeated with another key, because the code reruns a failed turn or a model calls again."""
 
 from __future__ import annotations
 
@@ -40,10 +40,6 @@ class Reruns:
         if not action.name.startswith(run.name):  # With `once_per`, the key is the same in each turn.
             return None
         notes, call = run.replay.notes, action.label + arguments
-
-        def note(key: str, **value: object) -> None:
-            run.loop.call_soon_threadsafe(lambda: notes.get(BEGUN, key) or notes.add(BEGUN, key, value))
-
         if first := next((each for each in self._earlier if notes.get(BEGUN, _used(each, part, call))), None):
             problem = (
                 f"{part} has taken an effect_key in a failed turn with the same input, and would get another one now, "
@@ -52,11 +48,36 @@ class Reruns:
             )
             refused = notes.get(BEGUN, refusal := digest_of(["refused rerun", first, part, call]))
             if execution.is_strict and (refused is None or refused.value["retries"] == execution.retries):
-                note(refusal, retries=execution.retries)
+                self._note(refusal, retries=execution.retries)
                 return Invalid(f"{problem}. A retry of this run may repeat the effect", metadata={"loop": ""})
             run.warn(problem)
-        note(_used(self.turn, part, call))
+        self._note(_used(self.turn, part, call))
         return None
+
+    def check_tool(self, tool: str, action: Action, arguments: str, reply: int) -> None:
+        """Warn if a tool uses a key, and had done so with the same arguments for an earlier reply. Any thread may ask.
+
+        A tool that catches its own error looks like one that has succeeded, so this can't wait for a failure.
+
+        Args:
+            reply: a number that grows from one reply of the model to the next.
+        """
+        run = self._scope.run
+        if not action.name.startswith(run.name):
+            return
+        first = run.replay.notes.get(BEGUN, key := digest_of(["keyed tool", self.turn, tool, action.label, arguments]))
+        if first is None:
+            self._note(key, reply=reply)
+        elif first.value["reply"] < reply:
+            run.warn(
+                f"the model has called the tool {tool.removeprefix('tool/')!r} again with the same arguments, and each "
+                "call has its own effect key. Check whether the effect was meant to happen twice. If the tool catches "
+                "the error of its effect, let it raise that error instead, or give the effect a step with once_per"
+            )
+
+    def _note(self, key: str, **value: object) -> None:
+        run, notes = self._scope.run, self._scope.run.replay.notes
+        run.loop.call_soon_threadsafe(lambda: notes.get(BEGUN, key) or notes.add(BEGUN, key, value))
 
 
 def _used(turn: str, part: str, call: str) -> str:

@@ -30,6 +30,7 @@ class Part:
         outer: the scope that has called it.
         graph_step: the number of the step of its graph in which a task runs.
         request: a digest of the call with its arguments, by which its retry is known.
+        arguments: for a tool call that a model has chosen, a digest of its arguments alone.
         place: names the caller and the model of a call, and counts such calls in this invocation.
         inner: the calls that it has begun.
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
@@ -65,6 +66,7 @@ class Part:
     model: str = ""
     graph_step: int = 0
     request: str = ""
+    arguments: str = ""
     place: tuple[str, int] = ("", 0)
     used: PartialUsage | None = None
     call_chunks: list[AIMessageChunk] = field(default_factory=list)

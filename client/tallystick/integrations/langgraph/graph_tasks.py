@@ -45,6 +45,7 @@ from tallystick.integrations._loops.late_results import keep_worker, warn_of_lat
 from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error, was_asked_too_late
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._loops.reruns import Reruns
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import (
     check_interrupts,
@@ -132,16 +133,14 @@ class GraphTasks(BaseCallbackHandler):
         shapes: InvokedShapes,
         handlers: ErrorHandlers,
         *,
-        on_key: Callable[[str, Action], Invalid | None],
+        reruns: Reruns,
         on_tool: Callable[[str], None] | None,
         recursion: RecursionLimit | None,
         is_subagent: bool,
     ) -> None:
-        self._recursion, self._handlers = recursion, handlers
+        self._recursion, self._handlers, self._reruns = recursion, handlers, reruns
         self._on_finished = on_finished
         """Gets the ids of the task and the call, if a tool finishes on its thread after the run's cancel or end."""
-        self._on_key = on_key
-        """Gets the labels of a part and of its call that takes an effect key, and may refuse that."""
         self._on_tool = on_tool
         """Gets the label of each tool that starts, unless it belongs to a subgraph."""
         self._subgraphs: dict[object, str] = {}
@@ -276,7 +275,9 @@ class GraphTasks(BaseCallbackHandler):
         task.refusal = task.refusal or self.storage.check_action(part, action)
         uses_key = action.uses_key and action.scope is part.scope
         if uses_key:
-            task.refusal = task.refusal or self._on_key(part.label, action)
+            task.refusal = task.refusal or self._reruns.check_key(part.label, action)
+        if uses_key and part.arguments and not task.refusal:
+            self._reruns.check_tool(part.label, action, task.graph_ns + part.arguments, task.graph_step)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key, is_own = True, action.name == part.scope.inside
             self._handlers.check_key(part.label, [task, *(callers := self._tasks_around(task))], self._turn)
@@ -389,6 +390,8 @@ class GraphTasks(BaseCallbackHandler):
         task.retry = self._options.tool  # A retry of the task would repeat the tool.
         part = self._begin_call(run_id, event, label, call_id or event.get("inputs") or input_str, self._options.tool)
         part.is_silent = True
+        if event.get("tool_call_id"):
+            part.arguments = digest_of(stable_json(event.get("inputs") or input_str))
         check_tool_input(self._run, label, input_str)
         self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:

@@ -18,14 +18,21 @@ from tallystick._model.thread_names import owner_mark
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.runs.identity import once_name
+from tallystick.runs.identity import ASK, RECEIVE, WAIT_FOR, once_name
 from tallystick.runs.log import returning
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution
 
 _OWNER: Final = "tallystick_owner"
 _GRAPH: Final = "tallystick_graph"
 _RUN: Final = "tallystick_workflow_run"
+_INPUTS: Final = (ASK, RECEIVE, WAIT_FOR)
+"""The calls by which a chat that lives in one run gets its next message."""
+_CONTINUED: Final = (
+    "continues the default thread of the graph {!r}, and gets its earlier messages. Pass a new thread_id for each "
+    "item, or a fixed one if the turns are one conversation"
+)
 
 
 @dataclass
@@ -84,14 +91,23 @@ class TurnThread:
         owner = await self._mark(saver, thread_id, str(metadata.get(_OWNER)))
         if newest and self._is_default:
             self._warn_if_not_reset(given, newest.checkpoint["channel_values"])
-            if cast("Execution", run.execution).scheduled and metadata.get(_RUN, run.name) != run.name:
-                run.warn(
-                    f"this scheduled run continues the thread of the graph {self._graph.get_name()!r} from an earlier "
-                    "run, so its state grows each time. Pass a new thread_id for each run, or a fixed one to keep that"
-                )
             if _GRAPH in metadata and metadata[_GRAPH] != self._graph.get_name():
                 self._warn_of_other_graph(str(metadata[_GRAPH]))
+            elif _RUN in metadata:
+                self._warn_if_new_item(has_same_run=metadata[_RUN] == run.name)
         return thread_id, newest.checkpoint["id"] if newest else "", owner
+
+    def _warn_if_new_item(self, *, has_same_run: bool) -> None:
+        """Warn if this turn may have nothing to do with the last one on its default thread."""
+        run, problem = self._scope.run, _CONTINUED.format(self._graph.get_name())
+        if has_same_run:
+            # A fixed script of prompts looks the same as a loop over items, so this goes only to the log.
+            if not (self.is_separate or run.replay.newest_outcomes.of_labels(self._scope, _INPUTS)):
+                warn_once(f"a further turn in one run {problem}")
+        elif cast("Execution", run.execution).scheduled:
+            run.warn(f"this scheduled run {problem}")
+        elif self.is_separate:
+            run.warn(f"a turn with the same key as in an earlier run {problem}")
 
     def _subgraphs(self) -> list[Graph]:
         return [each for _, each in self._graph.get_subgraphs(recurse=True) if isinstance(each, Pregel)]
@@ -135,7 +151,7 @@ class TurnThread:
     def _warn_of_other_graph(self, other: str) -> None:
         self._scope.run.warn(
             f"the graph {self._graph.get_name()!r} continues the thread of another graph ({other!r}), and gets its "
-            "messages. Unless it was only renamed, give each graph its own key, or pass a thread_id if they should "
+            "messages. Unless it was only renamed, give each graph its own thread_id, or the same one if they should "
             "share a conversation"
         )
 

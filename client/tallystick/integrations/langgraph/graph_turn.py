@@ -219,7 +219,8 @@ async def run_graph(
         graph: It has no checkpointer, or a `TallystickSaver`.
         input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name if the graph has
             `messages` or a checkpointer. Any other graph gets a new thread below that name for each call, and so does
-            the subagent of another framework.
+            the subagent of another framework. A run warns if it continues the default thread of an earlier run, and is
+            scheduled or has a key. The worker logs it if a run makes a further turn without having received anything.
         key: Identifies the turn, so that a deploy may reword its input. Calls in several tasks each need one. With a
             key, the default `thread_id` is `AGENT/KEY` in place of the agent's name.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
@@ -533,7 +534,7 @@ class _Turn:
                 self._note_finished,
                 InvokedShapes(scope.run, self._name, self._shape),
                 self._handlers,
-                on_key=self._loop.reruns.check_key,
+                reruns=self._loop.reruns,
                 on_tool=on_tool,
                 recursion=recursion,
                 is_subagent=self._loop.is_subagent,
