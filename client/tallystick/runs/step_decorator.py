@@ -80,7 +80,9 @@ def step(
 
     A call that fails is tried again after a growing pause. If the last attempt fails too, the run remembers the error,
     so that code which has caught it takes the same path after a restart. The run keeps up to 200 attributes of the
-    error, of 64 KiB each, and the errors nested in it to a depth of 3.
+    error, of 64 KiB each, and the errors nested in it to a depth of 3. It warns if a replay can't find the error's
+    class. A `CancelledError` that the step raises by itself is remembered like any other error. In a workflow,
+    `sys.exit` in a step fails the run with a `RuntimeError`, and the worker continues.
 
     Example:
         @tallystick.step
