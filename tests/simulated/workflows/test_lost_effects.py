@@ -179,6 +179,11 @@ async def charge_in_step(order):
 
 
 @tallystick.step(attempts=1)
+async def own_key_in_step(order):
+    await charge_with_own_key(order)
+
+
+@tallystick.step(attempts=1)
 async def fail_after_charge(order):
     await reserve()
     await answer_of_bank(order)
@@ -218,7 +223,9 @@ async def warnings_of_two_charges(client, step, outage, orders=(7, 7), pause_s=3
 
 
 @pytest.mark.parametrize("pause_s", [0, 3600])
-@pytest.mark.parametrize("step", [charge, charge_with_own_key, charge_in_step, fail_after_charge, catch_failed_charge])
+@pytest.mark.parametrize(
+    "step", [charge, charge_with_own_key, charge_in_step, own_key_in_step, fail_after_charge, catch_failed_charge]
+)
 @simulated()
 async def test_a_run_warns_if_its_own_loop_repeats_a_failed_effect(cluster, client, step, pause_s):
     (warning,) = await warnings_of_two_charges(client, step, lost_reply, pause_s=pause_s)
@@ -239,6 +246,20 @@ async def test_or_one_that_a_step_has_given_too_little_time(cluster, client):
 @simulated()
 async def test_but_not_if_the_outcome_is_known_or_the_call_differs(cluster, client, outage, orders):
     assert await warnings_of_two_charges(client, charge, outage, orders) == ()
+
+
+@simulated()
+async def test_nor_if_the_failed_step_had_only_the_state_and_no_key(cluster, client):
+    @tallystick.step(attempts=1)
+    async def book(order, state):
+        await answer_of_bank(order)
+        state["booked"] = order
+
+    @tallystick.step(attempts=1)
+    async def book_in_step(order):
+        await book(order)
+
+    assert await warnings_of_two_charges(client, book_in_step, lost_reply) == ()
 
 
 @simulated()

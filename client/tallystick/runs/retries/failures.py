@@ -155,7 +155,10 @@ class Failures:
     def effect_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that an effect has ended, in this scope or in one of its steps."""
         label, handling = call.label, self.own(call.caller.handling)
-        self.has_keyed_effect |= call.effect == STEP and call.once_per is None and not call.has_given_up
+        if call.effect == STEP and call.once_per is None and not call.has_given_up:
+            # A step with `state` is an effect too, but its change is never in doubt.
+            takes_key = call.step is None or call.step.step.takes_key
+            self.has_keyed_effect |= takes_key or call.caller.scope.run.replay.reads_key(label)
         if isinstance(handling, Exception) and call.caller.scope.failures is self:
             self._in_handlers.append((handling, call.name))
         if error is None and handling is None:
