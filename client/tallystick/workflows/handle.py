@@ -460,7 +460,14 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
         # The run's cancel may be stored already. It then covers this child, unless the code is cleaning up after it.
         is_before_cancel = execution is not None and not execution.cancellation.is_delivered
         request.inherits_cancel = is_before_cancel and request.HasField("parent")
-        return (await store.start(request, arguments)).run.id
+        started = await store.start(request, arguments)
+        is_old = started.run.parent != request.parent and STATUSES[started.run.status].has_ended
+        if is_old and execution is not None and execution.scheduled:
+            execution.run.warn(
+                f"this scheduled run has started {request.workflow} with the id of a run that has ended, so nothing "
+                "new runs. If it is new work, pass no id, or one that includes current_run().scheduled"
+            )
+        return started.run.id
 
     identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
     run_id = cast("str", await recorded("agent.start", identity, write, target=identity[:3], values=arguments.values))
