@@ -6,6 +6,7 @@ import pytest
 
 import tallystick
 from tallystick.integrations._loops.inputs import LoopInput
+from tallystick.runs.pitfalls import warn_once
 from tests.integrations.durable_scenario import INPUT_TOKENS, OUTPUT_TOKENS, SCRIPTS, simulate, world
 from tests.integrations.inserted_turns import approve_all
 from tests.integrations.loop_checks import PROGRAM, replayed
@@ -234,7 +235,7 @@ class ShiftedTurns:
 
     @pytest.mark.long
     @pytest.mark.parametrize("has_keys", [False, True])
-    def test_a_reworded_chat_needs_keys_or_one_decision(self, has_keys):
+    def test_a_reworded_chat_needs_keys_or_one_decision(self, has_keys, caplog):
         async def body(agent):
             for text in "ABC":
                 await self.say(agent, worded(text), text if has_keys else None)
@@ -248,6 +249,32 @@ class ShiftedTurns:
             await client.agent("ann").send("go on")
             await run.result(timeout_s=60)
             assert (paid(), (await run.info()).warnings) == ("ABC", ())
+
+        warn_once.cache_clear()
+        with_worker(scenario)
+        assert ("keeps its replies and tool calls" in caplog.text) == has_keys
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("items", ["CAB", "BA", "BC"])
+    @pytest.mark.parametrize("rolls_back", [True, False])
+    def test_keys_that_are_positions_fail_a_run_whose_list_has_shifted(self, items, rolls_back):
+        async def body(agent):
+            for at, text in enumerate("AB" if code.prompt == "old" else items):
+                await self.say(agent, text, f"row-{at}")
+            await agent.receive()
+
+        async def scenario(_cluster, client):
+            run = await deploy_during(client, body)
+            await client.agent("ann").send("go on")
+            with pytest.raises(tallystick.Invalid, match="a stored prompt under another key"):
+                await run.result(timeout_s=60)
+            assert paid() == "AB"
+            code.prompt = "old" if rolls_back else "new"
+            await run.retry()
+            await run.result(timeout_s=60)
+            warnings = (await run.info()).warnings
+            assert any("under another key" in each for each in warnings) != rolls_back
+            assert not rolls_back or (paid(), warnings) == ("AB", ())
 
         with_worker(scenario)
 

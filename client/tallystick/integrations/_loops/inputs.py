@@ -10,7 +10,7 @@ thread counts if none of its starter's other tasks was running when the stored t
 running now as then, the calls of those that have ended count.
 
 Turns that share a key are counted too. The run is held if one of them gets the exact prompt of another, or its whole
-input.
+input. A strict run fails if a prompt has moved from one key to another, as it does if the keys are positions in a list.
 
 A cancelled run is held only if it has stored effects ahead, since its cleanup could undo those for the wrong item.
 
@@ -30,6 +30,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.errors import Invalid
 from tallystick.integrations._loops.call_names import place_digest
 from tallystick.integrations._loops.changes import may_have_handled_error, unasked_steps
 from tallystick.integrations._loops.moves import Displaced, Inputs, Moves
@@ -62,11 +63,31 @@ _LOOKS_EQUAL: Final = (
     "an object, a closure or a graph's system prompt names, a deploy that reorders them gives an item the wrong turn. "
     "In that case, give each turn a key that names its item, and rename the workflow if it has open runs"
 )
+_REWORDED: Final = (
+    "a replay gives agent {!r} another prompt or context for a stored turn with a key, and that turn keeps its replies "
+    "and tool calls. A new wording is harmless. If the prompt has other data, or the key is only a position in a list, "
+    "check what the run has done with that turn"
+)
+
+
+@dataclass(slots=True)
+class _ChangedPrompts:
+    """By their digests, the prompts that an agent's keys have lost and gained in this replay, each with its key."""
+
+    lost: dict[str, JSON] = field(default_factory=dict)
+    gained: dict[str, JSON] = field(default_factory=dict)
+
+    def have_moved(self, key: JSON, stored: str, given: str) -> bool:
+        """Take the change of one turn, and return whether it shares a prompt with the change of another key."""
+        self.gained[given] = key
+        if stored:
+            self.lost[stored] = key
+        return self.lost.get(given, key) != key or self.gained.get(stored, key) != key
 
 
 @dataclass(slots=True)
 class _TurnsOfKey:
-    """The stored turns with one key that a replay has used. Their origins are read only if another turn follows.
+    """The stored turns with one key that a replay has used.
 
     Attributes:
         last: the first call of the last one, with the digest of the input that it has got now.
@@ -78,6 +99,7 @@ class _TurnsOfKey:
 
 
 _turns_of_keys: Final[WeakKeyDictionary[Scope, dict[str, _TurnsOfKey]]] = WeakKeyDictionary()
+_changed_prompts: Final[WeakKeyDictionary[Scope, dict[str, _ChangedPrompts]]] = WeakKeyDictionary()
 
 
 class LoopInput:
@@ -252,15 +274,43 @@ class LoopInput:
         elif self.id[1] and self._replay.is_replay and self.count > 0:
             for part, given in (("prompt", self._prompt), ("whole", self.digest)):
                 if await self._check_shared_key(turn, label, place, part, given):
-                    break
+                    return
+            await self._check_other_keys(turn)
+
+    async def _check_other_keys(self, turn: StoredCall | None) -> None:
+        """Refuse or warn if the turn's prompt belongs to another key. No decision could sort out the earlier turns."""
+        notes = self._replay.notes
+        stored = (await self._stored_inputs(turn)).prompt if turn else ""
+        if stored == self._prompt or (turn and notes.get(BEGUN, _kept_key(turn))):
+            return
+        changed = _changed_prompts.setdefault(self._scope, {}).setdefault(str(self.id[0]), _ChangedPrompts())
+        if not changed.have_moved(self.id[1], stored, self._prompt):
+            if stored and not is_dry_run():
+                warn_once(_REWORDED.format(self._name))
+            return
+        problem = (
+            f"a replay gives agent {self._name!r} a stored prompt under another key, so one item would get the turn of "
+            "another, and effects could be repeated or skipped. A key must name its item, and not its position"
+        )
+        if self._replay.divergence.is_strict and not self._cancel:
+            key, retries = digest_of(["moved prompt", self._scope.id, self.id[0]]), self._replay.retries
+            if (notes.get(BEGUN, key) or notes.add(BEGUN, key, {"retries": retries})).value["retries"] == retries:
+                raise Invalid(
+                    f"{problem}. Bring back the earlier items before you retry the run, since a retry only warns",
+                    metadata={"field": "key", "loop": self._name},
+                )
+        notes.warn(problem)
+
+    async def _stored_inputs(self, turn: StoredCall) -> Inputs:
+        with self._scope.order.looking():
+            await self._replay.stored.read_origins(turn.label)  # A long chat would otherwise read each by itself.
+        return _inputs_in(turn.origin)
 
     async def _check_shared_key(self, turn: StoredCall | None, label: str, place: JSON, part: str, given: str) -> bool:
         """Compare the loop's digest for one part of `Inputs` with those of the other turns. Return True to stop."""
 
         async def stored(call: StoredCall) -> str:
-            with self._scope.order.looking():
-                await self._replay.stored.read_origins(call.label)  # A long chat would otherwise read each by itself.
-            return cast("str", getattr(_inputs_in(call.origin), part))
+            return cast("str", getattr(await self._stored_inputs(call), part))
 
         notes = self._replay.notes
         turns = _turns_of_keys.setdefault(self._scope, {}).setdefault(digest_of([*self.id[:2], part]), _TurnsOfKey())

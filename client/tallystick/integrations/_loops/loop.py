@@ -368,7 +368,9 @@ class Loop:
         return any(notes.get(KEPT, digest_of(name)) for name in self._names)
 
     def note_error(self, scope: Scope, error: Exception) -> None:
-        """Take the error that has ended the loop."""
+        """Take the error that has ended the loop. A refusal before its first call says nothing about how it ends."""
+        if not self._labels and isinstance(error, Invalid) and "loop" in error.metadata:
+            return
         self.earlier_end.note_error(error, self._last_calls)
         self.parallel_tools.warn_of_cut_calls(scope, error)
 
@@ -669,7 +671,7 @@ def open_loop(
     def refusal(problem: str, advice: str = "Give") -> Invalid:
         return Invalid(
             f"agent {name!r} is run {problem}, so a replay could swap its results. "
-            f"{advice} each of its runs a different key, with {how}",
+            f"{advice} each of its runs a different key, with {how}. Use the id of its item, and not a position",
             metadata={"field": "key", "loop": name},
         )
 
