@@ -20,7 +20,8 @@ from operator import attrgetter
 from typing import Final
 
 from tallystick.runs import pitfalls
-from tallystick.runs.log import RunLog
+from tallystick.runs.log import RunLog, StoredStep
+from tallystick.runs.step_function import ONCE_CLASSES
 
 ITEM_CHARS: Final = 10
 """`Origin.within` has this much of the digest of a step."""
@@ -247,6 +248,13 @@ class Origins:
     async def at(self, seq: int) -> Origin:
         """Return the origin in an entry of the log."""
         return Origin.of((await self._log.causes([seq])).get(seq))
+
+    async def once_classes(self, found: StoredStep) -> str:
+        """Return the marks of the classes in the `once_per` of a stored step."""
+        if found.arguments and ONCE_CLASSES in found.arguments:
+            return str(found.arguments[ONCE_CLASSES])
+        seq = found.ended_seq or found.begun_seq
+        return (await self.at(seq)).classes if seq else ""
 
     async def read(self, digest: str) -> Callable[[int], Origin]:
         """Return the origins of the calls with a digest, by their count."""

@@ -101,6 +101,11 @@ def origin_of(call: Call, run: Origin) -> Origin:
     return replace(_mark_for(call).origin, effect=call.effect, run_module=run.run_module, run_classes=run.run_classes)
 
 
+def is_replayed_by(stored: StoredCall, call: Call) -> bool:
+    """Return whether the run has made a lasting step itself, and inside the same steps as this call of it."""
+    return not stored.may_be_foreign and stored.origin.outer == _mark_for(call).origin.outer
+
+
 def marking(call: Call) -> AbstractContextManager[None]:
     """Give the attempts at a lasting step their mark within the block."""
     return unwatched(call.name, _mark_for(call).packed())

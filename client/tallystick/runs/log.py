@@ -245,12 +245,17 @@ class AgentLog:
             await self.store_begin(name)  # An attempt that was cancelled counts too.
             if arguments is None or self._steps.loaded(name) is not None:
                 return await self._in_two_commits(name, effect, repeats, change, cause)
+
+            async def after_arguments(where: str, event: bytes = b"", last_seq: int = 0) -> JSON:
+                # 0.3.0 can't continue a step with `once_per` if the cause of its begin says anything else.
+                with writer.adding(name, StepExtras(preview, event, last_seq, where if name.startswith(ONCE) else "")):
+                    return await self._in_two_commits(name, effect, repeats, change, f"{where} {cause}".rstrip())
+
             last_seq = writer.likely_seq() if is_supported else None
             if last_seq is not None and (call := self._arguments.with_begin(name, arguments, last_seq)):
-                with suppress(LogHasMovedError), writer.adding(name, StepExtras(preview, call[0], last_seq)):
-                    return await self._in_two_commits(name, effect, repeats, change, f"{call[1]} {cause}".rstrip())
-            cause = f"{await self._arguments.record(name, arguments)} {cause}".rstrip()
-            return await self._in_two_commits(name, effect, repeats, change, cause)
+                with suppress(LogHasMovedError):
+                    return await after_arguments(call[1], call[0], last_seq)
+            return await after_arguments(await self._arguments.record(name, arguments))
 
     def _note_attempt(self, name: str) -> bool:
         """Record that an attempt at a step is made now, and return whether its begin can be deferred."""

@@ -343,6 +343,8 @@ class Replay:
                     await read_later_calls(scope)
                 if call.owner:
                     await self.divergence.mix_ups.check_owner(call)
+                if call.once_step and call.has_outcome:
+                    await self.divergence.mix_ups.check_once_arguments(call, call.once_step)
                 if self.divergence.mix_ups.minds_classes(call):
                     await self.divergence.mix_ups.check_classes(call)
             if self.divergence.lost_tasks:
@@ -694,9 +696,9 @@ class Replay:
                     call.name,
                     effect,
                     repeats=repeats,
-                    arguments=step_call.to_record() if keeps_arguments else None,
+                    arguments=step_call.to_record(call.classes) if keeps_arguments else None,
                     change=(lambda: changes) if has_state else None,
-                    cause=Origin(owner=call.owner, classes=call.classes).cause if step.once_per else call.cause,
+                    cause=_once_origin(call, step_call).cause if step.once_per else call.cause,
                     # The answer to a begin has the key, and shows whether the state in memory is still the newest.
                     # A replay has to know that a tool has begun, since a guardrail may now refuse it.
                     may_defer=not (step.once_per or step.takes_key or has_state or step.is_tool or call.needs_origin),
@@ -815,6 +817,11 @@ class Replay:
 def outer_of(scope: Scope) -> str:
     """Return `Origin.outer` for the calls in a scope."""
     return ",".join([each.id for each in scope.chain[1 : 1 + _OUTER_STEPS]])
+
+
+def _once_origin(call: Call, made: StepCall) -> Origin:
+    """Return what later runs compare with their own call, when they get the result of this step with `once_per`."""
+    return Origin(owner=call.owner, classes=call.classes, given=made.digest if made.has_free_arguments else "")
 
 
 async def _before_outcome(call: Call) -> None:

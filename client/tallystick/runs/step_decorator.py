@@ -118,7 +118,8 @@ def step(
             `Decimal("1.00")`, a time differs from the same time in another zone, and a model's secrets, private
             attributes and fields with `exclude=True` don't count. A model whose fields you change makes new calls for
             old values, so prefer plain ids. A `SecretStr` is refused, and so are two classes of the annotation that
-            have the same JSON.
+            have the same JSON. If the step has happened with other arguments, a later call gets that result, and its
+            run gets a warning. Ask `done` first if you expect that.
         identified_by: The parameters that identify a call within a run; by default, all of them do. The others may
             change between replays, as a prompt does with a deploy, and need not be JSON. With `()`, calls are known
             only as the first, second and third, so they must not overlap. If a call with an `effect_key` is unfinished

@@ -38,7 +38,8 @@ STATE: Final = "state"
 _FILLED: Final = frozenset({EFFECT_KEY, STATE})
 _USUAL_RETRY: Final = RetryPolicy()
 _SHAPES: Final = "$shapes"
-"""The key of the shapes among recorded arguments. No parameter has this name, so older clients ignore it."""
+ONCE_CLASSES: Final = "$classes"
+"""These keys stand among recorded arguments. No parameter has such a name, so older clients ignore them."""
 
 _OWNERS: Final = frozenset({"self", "cls"})
 
@@ -233,14 +234,20 @@ class StepCall:
         """The arguments that `once_per` names."""
         return [self.arguments[name] for name in self.step.once_per]
 
+    @property
+    def has_free_arguments(self) -> bool:
+        """Whether a step that happens once has arguments that `once_per` doesn't name."""
+        return not self.given.keys() <= {*self.step.once_per}
+
     def once_name(self) -> str:
         """Return the name of a step that happens once."""
         return self.step.once_name(self.once_values)
 
-    def to_record(self) -> dict[str, JSON]:
-        """Return the arguments together with their shapes, for `with_given`."""
+    def to_record(self, classes: str) -> dict[str, JSON]:
+        """Return the arguments together with their shapes, for `with_given`. `classes` is as in `Call`."""
         shapes = {name: shape for name in self.arguments if name in self.given and (shape := self._shape_of(name))}
-        return {**self.given, _SHAPES: orjson.dumps(shapes).decode()} if shapes else self.given
+        record = {**self.given, _SHAPES: orjson.dumps(shapes).decode()} if shapes else self.given
+        return {**record, ONCE_CLASSES: classes} if classes and self.step.once_per else record
 
     def _shape_of(self, name: str) -> Shape:
         value = self.arguments[name]
@@ -264,7 +271,7 @@ class StepCall:
 
     def with_given(self, recorded: Mapping[str, JSON]) -> StepCall:
         """Return the call with recorded arguments, or itself if it has those. Equal ones keep their objects."""
-        given = dict(recorded)
+        given = {name: value for name, value in recorded.items() if name != ONCE_CLASSES}
         shapes = orjson.loads(str(given.pop(_SHAPES, "{}")))
         if digest_of(given) == self.digest:
             return self

@@ -387,18 +387,22 @@ class StepExtras:
     Attributes:
         preview: goes with its end.
         call: the payload of the event with its arguments, which goes with its begin if the log ends at `expected_seq`.
+        begin_cause: replaces the cause of its begin, unless it is empty.
     """
 
     preview: str = ""
     call: bytes = b""
     expected_seq: int = 0
+    begin_cause: str = ""
 
     def add_to(self, request: object) -> None:
         """Set the fields that a request has."""
         if isinstance(request, step_pb2.EndStepRequest | step_pb2.CompleteStepRequest):
             request.preview = self.preview
-        elif self.call and isinstance(request, step_pb2.BeginStepRequest):
-            request.call, request.expected_seq = self.call, self.expected_seq
+        elif isinstance(request, step_pb2.BeginStepRequest):
+            request.cause = self.begin_cause or request.cause
+            if self.call:
+                request.call, request.expected_seq = self.call, self.expected_seq
 
 
 class StepRequests:

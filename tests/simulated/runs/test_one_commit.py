@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 from contextlib import suppress
 
@@ -318,6 +319,31 @@ async def test_the_arguments_of_a_keyed_step_go_with_its_begin(cluster, client, 
     for begin in begins:
         call = log[int(begin.cause.removeprefix("arguments:")) - 1]
         assert (call.kind, call.payload["step"]) == ("tallystick.call", begin.payload["step"])
+
+
+class Month(enum.Enum):
+    MAY = 5
+
+
+class Mailer:
+    def __init__(self, host):
+        self.host = host
+
+    @tallystick.step(name="one-commit-mail", once_per="month")
+    async def send(self, month, text, *, effect_key):
+        pass
+
+
+@pytest.mark.parametrize("text", ["short", "long" * 2000], ids=["short", "long"])
+@simulated()
+async def test_the_begin_of_a_keyed_step_has_a_cause_that_release_0_3_can_read(cluster, client, text):
+    async def work(_agent):
+        await Mailer("mail.example").send(Month.MAY, text)
+
+    await client.agent("a").run(work)
+    log = [each async for each in client.agent("a").log()]
+    [begin] = [each for each in log if each.kind == "step.begun" and "one-commit-mail" in each.payload["step"]]
+    assert log[int(begin.cause.removeprefix("arguments:")) - 1].kind == "tallystick.call"
 
 
 @tallystick.step(attempts=1)

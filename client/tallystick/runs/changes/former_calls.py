@@ -150,7 +150,7 @@ async def former_once_name(step: StepFunction, values: Sequence[object], log: Ru
         if name[:-1] in used and (found := await log.find(name)):
             if name == own:
                 return None
-            if has_classes((await origins.at(found.ended_seq or found.begun_seq)).classes, formers[name]):
+            if has_classes(await origins.once_classes(found), formers[name]):
                 return name
     return None
 

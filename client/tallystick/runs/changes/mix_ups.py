@@ -17,12 +17,13 @@ from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.hidden_fields import HIDDEN, content_hash
 from tallystick.runs.identity import EDIT_CONTEXT, EVENT_WAITS, call_name, call_parts
+from tallystick.runs.lasting import is_replayed_by
 from tallystick.runs.log import StoredStep
 from tallystick.runs.lookalikes import ADD_FIELD, has_lookalikes, has_objects, other_class, replaced_marks
 from tallystick.runs.notes import EDIT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
-from tallystick.runs.step_function import StepFunction
+from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 _COMPARED: Final = 100
@@ -33,6 +34,11 @@ _OTHER_OWNER: Final = (
 _OTHER_CLASS: Final = (
     "{} has got a call that was stored for a value with the same JSON, but with another class or other fields of a "
     "subclass. That is right if you have only renamed the class. Otherwise this call hasn't been made, so {}"
+)
+_OTHER_ARGUMENTS: Final = (
+    "step {} was skipped, because it has happened for the same once_per with other arguments. The code has got that "
+    "call's result, so check whether it reports something that hasn't happened. If both calls are to happen, add the "
+    "argument that differs to once_per. If you mean to skip it, ask the step's done() before you call it"
 )
 _ONLY_HIDDEN: Final = (
     "this run calls {} with values that differ only in " + HIDDEN + ". Their JSON is the same, so {}. Pass what "
@@ -78,6 +84,14 @@ class MixUps:
         elif own := self._of_other_owners.pop(call.digest, {}).get(call.owner):
             # Later calls don't count, since a counter that the step raises passes through its stored values again.
             self._own_calls[call.name] = own
+
+    async def check_once_arguments(self, call: Call, once: StepCall) -> None:
+        """Warn if a step with `once_per` gets the result of an earlier call that had other arguments."""
+        own, ended_seq = self._stored.lasting.get(call.name), call.found.ended_seq if call.found else 0
+        if not (ended_seq and once.has_free_arguments) or (own and is_replayed_by(own, call)):
+            return
+        if (await self._origins.at(ended_seq)).given not in ("", once.digest):
+            call.caller.scope.run.warn(_OTHER_ARGUMENTS.format(call.label))
 
     def warn_of_hidden_difference(self, call: Call, classes: str, values: list[object]) -> None:
         """Warn if this execution has made an equal call whose values differ in what their JSON hides."""
@@ -128,8 +142,7 @@ class MixUps:
 
     async def check_once_classes(self, scope: Scope, step: StepFunction, own: str, found: StoredStep | None) -> None:
         """Do the same for a step with `once_per`. Raises `Invalid` if the stored value is known to be another one."""
-        seq = found and (found.ended_seq or found.begun_seq)
-        stored = (await self._origins.at(seq)).classes if seq else ""
+        stored = await self._origins.once_classes(found) if found else ""
         if other := other_class(stored, own, step.classes()):
             raise Invalid(
                 f"step {step.label} happens once per value, and was called with a value of type {other} that has the "
