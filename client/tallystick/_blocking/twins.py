@@ -2172,7 +2172,8 @@ class SyncAgent:
 
         The call returns as soon as the run is stored, and the run stays queued until a `Client.worker` takes it. An
         agent executes one run at a time, in the order in which the runs became due. If you call `start` inside a
-        workflow, the new run becomes its child, and a replay doesn't start it again.
+        workflow, the new run becomes its child, and a replay doesn't start it again. If a child fails, call its
+        `RunHandle.retry`. A second child would repeat the effects of the first, so its parent gets a warning.
 
         Example:
             run = client.agent("chat/ann").start(turn, "Hello", id=request_id)

@@ -455,11 +455,19 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
             "not its child: no cancel or retry reaches it, and its usage isn't added"
         )
 
+    work = digest_of([request.agent.agent, request.workflow, arguments.identity]) if execution is not None else ""
+
     async def write(key: str) -> JSON:
         request.id = given_id or key[-20:] or store.calls.runtime.new_key()[-20:]
         # The run's cancel may be stored already. It then covers this child, unless the code is cleaning up after it.
         is_before_cancel = execution is not None and not execution.cancellation.is_delivered
         request.inherits_cancel = is_before_cancel and request.HasField("parent")
+        if execution is not None and await execution.children.is_restart(work, request.id):
+            execution.run.warn(
+                f"this run starts {request.workflow} again with the same arguments, after it has got no result from "
+                "the first child. The new one has its own effect keys, so check whether an effect has happened twice. "
+                "To continue a failed child with its stored results, call retry() on its handle instead"
+            )
         started = await store.start(request, arguments)
         is_old = started.run.parent != request.parent and STATUSES[started.run.status].has_ended
         if is_old and execution is not None and execution.scheduled:
@@ -476,7 +484,7 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
         if execution.run.replay.divergence.kept and (scope := CURRENT.get()):
             find = functools.partial(agent_of_kept, execution, scope, digest_of(identity[:3]), run_id)
             agent = cast("str", await on_loop(execution.run.loop, find)) or agent
-        execution.children.was_started(agent, run_id)
+        execution.children.was_started(agent, run_id, work)
         if FRAMEWORK_LOOPS.get() and (scope := CURRENT.get()):
             execution.tool_children.was_started(scope, agent, run_id)
     return agent, run_id
