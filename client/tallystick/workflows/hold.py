@@ -233,13 +233,14 @@ class Hold:
         keepable = [each for each in passed if await self._can_keep(call, each)]
         needs_id = self._notes.get(HELD, _HAD_DECISION) is not None
         command = resolve_command(namespace, agent, self._stored.id, question_id if needs_id else "")
-        text = f"it is held, because {self._explained(call, passed, problem, keepable, command)}"
-        if step:
-            text += (
-                f". If {step.label} is called for the same item as before, say with a new prompt, the best choice is "
+        reason, choices = self._explained(call, passed, problem, keepable, command)
+        if step:  # Whoever is on call tries the first command, so that has to be the best one.
+            choices = (
+                f"If {step.label} is called for the same item as before, say with a new prompt, the best choice is "
                 f"`{command} {shlex.join(['keep', '--call', step.label])}`. That step then gets its earlier result "
-                "back. In a loop, each stored item needs this decision"
+                f"back. In a loop, each stored item needs this decision. You also have other choices. {choices}"
             )
+        text = f"it is held, because {reason}. {choices}"
         if self._is_promised(passed):
             text += (
                 ". An earlier `keep` has promised a stored call to a parallel call. If that was right, choose `repeat` "
@@ -271,62 +272,65 @@ class Hold:
 
     def _explained(
         self, call: Call, passed: Sequence[StoredCall], problem: str, keepable: Sequence[StoredCall], command: str
-    ) -> str:
+    ) -> tuple[str, str]:
         """Return the reason for a hold, and what a person can do about it."""
-        can_keep = bool(keepable)
+        can_keep, divergence = bool(keepable), self._run.replay.divergence
         keep = f"keep --call {_suggested(call, keepable)}" if self._needs_name(passed) else "keep"
+        in_replay, in_retry = f"in its replay {problem}", f"in its retry {problem}"
         if self._cancellation.is_wanted:
             or_keep = f", or use the stored call with `{command} {keep}`" if can_keep else ""
             reworded = ". Choose that if you have only reworded its open question" if call.label == ASK else ""
             raised = f". The replay has raised {problem}" if problem and not passed else ""
             is_turn = any(each.name == call.name for each in keepable)
             turn = ". That call begins a stored turn, but has another input" if is_turn else ""
-            return (
+            reason = (
                 f"its cancel would stop the replay at a new call of {call.label}, and may skip the cleanup of its "
-                f"stored effects{turn}. Deploy the earlier code again{or_keep}. With `{command} repeat`, the run is "
-                f"cancelled at that call, which isn't made{raised or reworded}"
+                f"stored effects{turn}"
+            )
+            return reason, (
+                f"Deploy the earlier code again{or_keep}. With `{command} repeat`, the run is cancelled at that call, "
+                f"which isn't made{raised or reworded}"
             )
         if call.asked_seq:
-            return (
-                f"in its replay {problem}. Deploy the earlier code again, or ask again under a new id with "
-                f"`{command} repeat`. With `{keep}` in place of `repeat`, the answer counts for the new result too"
+            return in_replay, (
+                f"Deploy the earlier code again, or ask again under a new id with `{command} repeat`. With `{keep}` in "
+                "place of `repeat`, the answer counts for the new result too"
             )
         if not any(each.can_be_kept for each in passed):
-            return f"in its replay {problem}. {call.remedy}, or let the run continue with `{command} repeat`"
-        if all(each.name in self._run.replay.divergence.kept for each in passed):
-            return (
-                f"in its replay {problem}. An earlier `keep` has given the stored call to a parallel call, so this one "
-                f"is made after `{command} repeat`, or at the next replay. If that `keep` was wrong, cancel the run"
+            return in_replay, f"{call.remedy}, or let the run continue with `{command} repeat`"
+        if all(each.name in divergence.kept for each in passed):
+            return in_replay, (
+                "An earlier `keep` has given the stored call to a parallel call, so this one is made after "
+                f"`{command} repeat`, or at the next replay. If that `keep` was wrong, cancel the run"
             )
-        if not can_keep and self._run.replay.divergence.lost_tasks:
-            return f"in its retry {problem}. Make the call with `{command} repeat`"
+        if not can_keep and divergence.lost_tasks:
+            return in_retry, f"Make the call with `{command} repeat`"
         if not can_keep and not call.label.startswith(CHILD):
-            return (
-                f"in its replay {problem}. The stored call can't be kept, since its turn had another key and another "
-                "input, or belongs to another graph or framework. Deploy the earlier code again, or make the new call "
-                f"with `{command} repeat`"
+            return in_replay, (
+                "The stored call can't be kept, since its turn had another key and another input, or belongs to "
+                "another graph or framework. Deploy the earlier code again, or make the new call with "
+                f"`{command} repeat`"
             )
         if not can_keep:
-            return (
-                f"in its replay {problem}. The stored call is a child that has no result to keep. Deploy the earlier "
-                f"code again, or run the child from its beginning with `{command} repeat`"
-            )
-        divergence = self._run.replay.divergence
-        if not divergence.lost_tasks and all(map(divergence.follows_failure, passed)):
-            return (
-                f"in its retry {problem}. If both calls are for the same work, use `{command} {keep}`. If the new one "
-                "is for other work, make it with `repeat` in place of `keep` and its option"
+            return in_replay, (
+                "The stored call is a child that has no result to keep. Deploy the earlier code again, or run the "
+                f"child from its beginning with `{command} repeat`"
             )
         if divergence.lost_tasks:
-            return (
-                f"in its retry {problem}. Make the call with `{command} repeat`. With `{keep}` in place of `repeat`, "
-                "it gets the stored call's result"
+            return in_retry, (
+                f"Make the call with `{command} repeat`. With `{keep}` in place of `repeat`, it gets the stored call's "
+                "result"
+            )
+        if all(map(divergence.follows_failure, passed)):
+            return in_retry, (
+                f"If both calls are for the same work, use `{command} {keep}`. If the new one is for other work, make "
+                "it with `repeat` in place of `keep` and its option"
             )
         if any(each.label == LIMIT for each in self._cancellation.progress.open.values()):
-            problem += ". Another task waits at agent.limit. If the stored call belongs to that task, don't keep it"
-        return (
-            f"in its replay {problem}. Deploy the earlier code again, or use the stored call with `{command} {keep}`. "
-            "With `repeat` in place of `keep`, the new call is made too. Choose that if the deploy adds a call"
+            in_replay += ". Another task waits at agent.limit. If the stored call belongs to that task, don't keep it"
+        return in_replay, (
+            f"Deploy the earlier code again, or use the stored call with `{command} {keep}`. With `repeat` in place of "
+            "`keep`, the new call is made too. Choose that if the deploy adds a call"
         )
 
     def _needs_name(self, passed: Sequence[StoredCall]) -> bool:

@@ -97,7 +97,7 @@ async def held(client, *args):
 async def test_one_decision_lets_the_run_publish_the_approved_draft(cluster, client, how, use):
     async with client.worker(publishes):
         run = await held(client, how, use)
-        assert "keep --call model`" in (await run.info()).detail
+        assert (await run.info()).detail.partition("`tallystick ")[2].partition("`")[0].endswith("keep --call model")
     await run.resolve("keep", call="model")
     assert (await client.check_runs(publishes))[0].is_safe
     async with client.worker(publishes):
