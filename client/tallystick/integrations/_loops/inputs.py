@@ -292,13 +292,12 @@ class LoopInput:
             f"a replay gives agent {self._name!r} a stored prompt under another key, so one item would get the turn of "
             "another, and effects could be repeated or skipped. A key must name its item, and not its position"
         )
-        if self._replay.divergence.is_strict and not self._cancel:
-            key, retries = digest_of(["moved prompt", self._scope.id, self.id[0]]), self._replay.retries
-            if (notes.get(BEGUN, key) or notes.add(BEGUN, key, {"retries": retries})).value["retries"] == retries:
-                raise Invalid(
-                    f"{problem}. Bring back the earlier items before you retry the run, since a retry only warns",
-                    metadata={"field": "key", "loop": self._name},
-                )
+        is_strict = self._replay.divergence.is_strict and not self._cancel
+        if is_strict and not self._replay.was_retried_after(["moved prompt", self._scope.id, self.id[0]]):
+            raise Invalid(
+                f"{problem}. Bring back the earlier items before you retry the run, since a retry only warns",
+                metadata={"field": "key", "loop": self._name},
+            )
         notes.warn(problem)
 
     async def _stored_inputs(self, turn: StoredCall) -> Inputs:

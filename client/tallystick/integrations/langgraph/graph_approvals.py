@@ -18,7 +18,6 @@ from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.missed_answers import lost_answer_error
@@ -119,13 +118,6 @@ class SkippedGuards:
         return state
 
 
-def was_retried_after(scope: Scope, refusal: JSON) -> bool:
-    """Note a refusal, and return whether the run has been retried since it first occurred."""
-    replay, key = scope.run.replay, digest_of(refusal)
-    note = replay.notes.get(BEGUN, key) or replay.notes.add(BEGUN, key, {"retries": replay.retries})
-    return bool(note.value["retries"] != replay.retries)
-
-
 async def _stop_unapproved(scope: Scope, checkpoint_id: str, tools: str) -> None:
     """Hold a strict run, and fail any other, until a person lets these tools continue without their approval."""
     notes, divergence = scope.run.replay.notes, scope.run.replay.divergence
@@ -142,7 +134,7 @@ async def _stop_unapproved(scope: Scope, checkpoint_id: str, tools: str) -> None
             notes.replace(BEGUN, key, {}, [decision.hold])
             await notes.write()
             return
-    if not was_retried_after(scope, ["unapproved", checkpoint_id, tools]):
+    if not scope.run.replay.was_retried_after(["unapproved", checkpoint_id, tools]):
         if not REFUSE_WRITE.get():
             await notes.write()
         raise Invalid(

@@ -44,7 +44,7 @@ from tallystick.integrations._loops.tool_variables import ToolVariables
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
-from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals, was_retried_after
+from tallystick.integrations.langgraph.graph_approvals import SkippedGuards, check_approvals
 from tallystick.integrations.langgraph.graph_checks import (
     checks_text,
     is_in_guardrail,
@@ -652,7 +652,7 @@ class _Turn:
                 raise lost_answer_error(f"tool/{min(dropped)}")
             # A new edge changes only the id, with which a key begins.
             if not any(other["key"].endswith(each["key"].partition(":")[2]) for other, _ in earlier):
-                is_refused |= not was_retried_after(self._scope, ["replaced", old["key"]])
+                is_refused |= not self._scope.run.replay.was_retried_after(["replaced", old["key"]])
         if is_refused:
             await self._flush()
             raise Invalid(
