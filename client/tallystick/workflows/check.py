@@ -24,7 +24,7 @@ from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import is_adapters_marker, is_of_program, is_unmarked_effect
-from tallystick.runs.changes.lost_questions import asked_questions
+from tallystick.runs.changes.lost_questions import Asked, asked_questions
 from tallystick.runs.changes.outdated_decisions import SKIPS_ANSWER
 from tallystick.runs.identity import ASK, CHILD, LIMIT, NAMED_STEP, STEP, WAITS
 from tallystick.runs.limits.limit_block import AROUND, entry_digest
@@ -249,6 +249,8 @@ class _DryExecution(Execution):
             problem = "a changed step comes before its question, whose answer may be about the earlier result"
         if not (problem or repeated) and await self._skips_declined_question():
             problem = f"it continues {SKIPS_ANSWER}"
+        if not (problem or repeated) and self._acts_before_open_question():
+            problem = "it makes a new effect without having come to its open question, which may yet get a no"
         if not problem and (made := await self._replay.outdated.made_with_newer_results(self._scope)):
             problem = f"a step gets its earlier result back, although {made[0].label} was called with the newer one"
         if not problem and self._replay.outdated.has_changed_turn:
@@ -422,11 +424,19 @@ class _DryExecution(Execution):
 
     def _replaces_question(self) -> bool:
         """Return whether the replay has stopped at a new question, and has yet to reach one that was asked."""
+        asked = {each.call for each in asked_questions(self._replay.notes)}
+        is_new = any(each.label == ASK and each.name not in asked for each in self._new_calls())
+        return is_new and bool(self._questions_ahead())
+
+    def _acts_before_open_question(self) -> bool:
+        """Return whether the replay has stopped at a new effect, and has yet to reach a question that is waited for."""
+        is_open = any(each.id in self._stored.questions for each in self._questions_ahead())
+        return is_open and self._was_waiting and any(map(self._replay.is_effect, self._new_calls()))
+
+    def _questions_ahead(self) -> list[Asked]:
         notes = self._replay.notes
-        asked = asked_questions(notes)
-        new = {each.name for each in self._new_calls() if each.label == ASK} - {each.call for each in asked}
-        due = (each for each, note in asked.items() if not notes.follows_retried_failure(note.seq))
-        return bool(new) and any(digest_of(each.outermost) not in self._scope.asked for each in due)
+        due = (each for each, note in asked_questions(notes).items() if not notes.follows_retried_failure(note.seq))
+        return [each for each in due if digest_of(each.outermost) not in self._scope.asked]
 
     async def _skips_declined_question(self) -> bool:
         outdated = self._replay.outdated

@@ -85,6 +85,24 @@ async def test_the_check_reports_a_skipped_no_before_another_wait(cluster, clien
     assert (await client.check_runs(asks_about_large_refunds))[0].is_safe == value
 
 
+@tallystick.workflow(strict=True)
+async def asks_before_voucher(agent, own_id):
+    if prompt().startswith("new") or await agent.ask("Pay?", id=own_id):
+        await give_voucher(1)
+
+
+@pytest.mark.parametrize("own_id", [None, "pay"])
+@simulated()
+async def test_the_check_reports_an_effect_that_skips_an_open_question(cluster, client, own_id):
+    async with client.worker(asks_before_voucher):
+        await waiting(client, asks_before_voucher, own_id)
+    assert (await client.check_runs(asks_before_voucher))[0].is_unchanged
+    happened.append("new prompt")
+    [check] = await client.check_runs(asks_before_voucher)
+    assert not check.is_safe
+    assert "its open question" in check.problem
+
+
 @contextmanager
 def without_names_of_questions():
     """Store questions as 0.3.0 did."""
