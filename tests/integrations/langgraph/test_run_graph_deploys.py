@@ -122,7 +122,8 @@ def test_a_no_stops_a_task_that_has_lost_its_interrupt(effect):
 
         return sequence(node)
 
-    refused(graph(interrupt), graph(bool), "no longer reaches", answer=False)
+    outcome = "It has run to its end" if effect is idle else "If a deploy"
+    refused(graph(interrupt), graph(bool), f"no longer reaches.* ignore a no. {outcome}", answer=False)
     assert [*world.bank.values()] == [1]
 
 

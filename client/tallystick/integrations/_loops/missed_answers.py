@@ -148,10 +148,11 @@ def _too_late_key(name: str) -> str:
     return digest_of(["asked too late", name])
 
 
-def lost_answer_error(caller: str) -> Invalid:
+def lost_answer_error(caller: str, *, has_ended: bool = False) -> Invalid:
     """Return the error for a tool or task that would continue without an answer that wasn't a plain yes."""
+    ran = " It has run to its end, so first check what it has done." if has_ended else ""
     return Invalid(
-        f"{caller} no longer reaches the question or interrupt at which it has waited, so it could ignore a no. "
+        f"{caller} no longer reaches the question or interrupt at which it has waited, so it could ignore a no.{ran} "
         "If a deploy has caused this, deploy the earlier code and retry the run. If a condition decides whether to "
         "ask, compute it in a step, and send the message again in a new run",
         metadata={"loop": ""},

@@ -294,7 +294,8 @@ class GraphTasks(BaseCallbackHandler):
 
     def _check_end(self, run_id: UUID) -> None:
         if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
-            part.refusal = part.refusal or lost_answer_error(part.label)  # Its code may have caught the refusal.
+            # Its code may have caught the refusal.
+            part.refusal = part.refusal or lost_answer_error(part.label, has_ended=True)
             self._end(run_id, part.refusal)
             raise part.refusal
 
