@@ -72,8 +72,8 @@ _IF_BUSY: Final = {
 _FOR_RUN: Final = (workflow_pb2.StartRunRequest, workflow_pb2.SendMessageRequest, workflow_pb2.SetScheduleRequest)
 _HELD: Final = "held"
 _LATER_WRITES: Final = (
-    "agent %s has been written to since run %s failed; the run still sees the states that it read then, so it may "
-    "overwrite those changes"
+    "agent %s has been written to since run %s failed. If that run has read the agent's state, it still sees what it "
+    "read then, so it may overwrite those changes"
 )
 _RETRIED_BY_RUN: Final = (
     "agent.run retries run %s, which failed with the same arguments, although agent %s has been written to since. The "
@@ -305,10 +305,10 @@ class WorkflowStore:
         await self.queue_again(agent, run_id, retries)
         if cleanup:
             logger.warning(
-                "run %s of agent %s called %s after the error that ended it. If that undid earlier steps, a retry "
-                "still counts them as done, so start a new run instead, and end such a saga with GiveUp. The retry is "
-                "right if that call belongs to a later item of a batch, or to a fallback whose own error has ended "
-                "the run",
+                "run %s of agent %s called %s after the error that ended it. The retry is right if that call belongs "
+                "to another item of a batch, or to a fallback whose own error has ended the run. But if it undid "
+                "earlier steps, a retry still counts them as done, so start a new run instead, and end such a saga "
+                "with GiveUp",
                 run_id,
                 agent,
                 cleanup,
