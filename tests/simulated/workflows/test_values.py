@@ -347,6 +347,11 @@ def test_a_typed_dict_keeps_its_lists_and_warns_about_keys_that_it_loses(caplog)
     assert "keys that its annotation doesn't list" in caplog.text
 
 
+def test_a_replay_warns_about_stored_keys_that_a_typed_dict_does_not_list(caplog):
+    assert types_of(list[Said]).convert("return", [{"parts": [], "reasoning": "b"}]) == [{"parts": []}]
+    assert "keys that its annotation doesn't list" in caplog.text
+
+
 def test_a_strict_run_takes_none_only_where_that_is_the_default():
     @tallystick.workflow
     def annotate(agent, title: str, note: str = None):  # noqa: RUF013
