@@ -1450,8 +1450,10 @@ class Agent:
         no lock, so runs on two workers can both pass a check in the function. Use `claim` to give something to one run.
 
         If the run has read the context, and the function then replaces a value that someone else has changed since,
-        the run gets a warning. That covers the keys of a map, a register, and a whole text or list. It isn't checked if
-        the function has read that root itself, or after a `wait_for` on the context or an edit that has a result.
+        the run gets a warning. That covers the keys of a map, a register, and a whole text or list. It isn't checked
+        after a `wait_for` on the context or an edit that has a result. If the function has read that root itself, the
+        run gets a warning only if the nodes find that another edit has changed the value at the same time. One of the
+        two is then lost, so keep a total in a counter, to which all workers can add.
 
         Example:
             await agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))

@@ -24,7 +24,7 @@ from tallystick._util.context_variables import setting
 from tallystick.contexts.edit_functions import deep_digest, input_digests, name_of
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
-from tallystick.contexts.unread_changes import own_values, warn_of_unread_changes
+from tallystick.contexts.unread_changes import own_values, warn_of_overlaps, warn_of_unread_changes
 from tallystick.contexts.views.edit_record import RECORD, EditRecord
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
@@ -168,6 +168,8 @@ class RunEdits:
                 refusal = await self._send(notes, note, may_repeat=False)
             if refusal is None:
                 self._writers.keep(name, replica.kept_writer())
+                if update and record.rewritten_roots:
+                    await warn_of_overlaps(notes, name, replica, record.rewritten_roots)
                 self._keep_replica(name, replica)
                 return result
         raise cast("Refused", refusal)

@@ -10,10 +10,11 @@ from functools import partial
 from typing import Any, Final, cast
 
 from tallystick._model.conversion import to_json
-from tallystick._model.json import JSON, decode
+from tallystick._model.json import JSON, decode, split_pointer
 from tallystick._model.log import Consistency
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._shared.calls import ClientCalls
+from tallystick.agents.reads import PAGE
 from tallystick.contexts.lib0 import read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES
 from tallystick.contexts.replica import NO_WRITER, too_large
@@ -112,6 +113,16 @@ class RunReplica:
             raise too_large(len(update))
         self._own_update = update
         return update, result
+
+    async def overlapped_roots(self) -> set[str]:
+        """Return the roots in which the last edit has met another that it hadn't seen. Call this once it is stored."""
+        request = context_pb2.ListOverlapsRequest(context=self._ref, after_number=self._cursor.number, limit=PAGE)
+        # The numbers are those of the leader, which has answered the refresh and merged the edit.
+        page = await self._calls.read(
+            lambda node: node.contexts.ListOverlaps, request, consistency=Consistency.LINEARIZABLE, timeout_s=None
+        )
+        own = (each for each in page.overlaps if each.second.writer == self.writer)
+        return {split_pointer(each.path)[0] for each in own if each.path}
 
     @contextmanager
     def _indexing(self) -> Iterator[None]:

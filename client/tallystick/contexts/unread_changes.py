@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick.contexts.run_replica import RunReplica
 from tallystick.contexts.views.edit_record import Replacement
 from tallystick.contexts.views.kinds import showable
-from tallystick.runs.notes import EDIT
+from tallystick.errors import TallystickError
+from tallystick.runs.notes import EDIT, Notes
 from tallystick.workflows.execution import Execution
 
 
@@ -36,6 +39,17 @@ def warn_of_unread_changes(execution: Execution, name: str, replacements: list[R
                 f"an edit of context {name!r} has replaced a value in {each.root!r} that had changed since the run "
                 "read that context, so that change is lost. Compute the new value inside the edit's function, give "
                 "each writer its own key, or claim a task before you read"
+            )
+
+
+async def warn_of_overlaps(notes: Notes, name: str, replica: RunReplica, rewritten: set[str]) -> None:
+    """Take the roots that a stored edit has read and then changed. Another worker's edit may have come in between."""
+    with suppress(TallystickError):  # The edit is stored, so its call must not fail.
+        for root in sorted(rewritten & await replica.overlapped_roots()):
+            notes.warn(
+                f"an edit of context {name!r} has read and replaced a value in {root!r} while someone else changed it, "
+                "so one of the two changes may be lost. An edit is no lock. Use a counter or a list, give each writer "
+                "its own key, or claim a task before the edit"
             )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 import tallystick
@@ -92,3 +94,40 @@ async def test_an_edit_that_keeps_that_change_gives_none(cluster, client, how):
 @simulated(contexts=True)
 async def test_a_run_may_replace_the_value_that_it_has_waited_for(cluster, client):
     assert await warnings_of(client, set_key, waits_for_value=True) == []
+
+
+def add_to_key(plan, _name):
+    plan.map("doc")["total"] = plan.map("doc").get("total", 0) + 1
+
+
+def add_to_own_key(plan, name):
+    plan.map("doc")[name] = plan.map("doc").get(name, 0) + 1
+
+
+def add_to_register(plan, _name):
+    plan.register("total").set((plan.register("total").value or 0) + 1)
+
+
+@tallystick.workflow(strict=True)
+async def count(agent, how):
+    name = agent.name
+    for number in range(5):
+        await agent.edit_context("plan", lambda plan: globals()[how](plan, name), key=str(number))
+
+
+@tallystick.workflow
+async def total(agent):
+    content = await agent.read_context("plan")
+    return content.get("total") or sum(content["doc"].values())
+
+
+@pytest.mark.parametrize(("how", "is_lost"), [(add_to_key, True), (add_to_register, True), (add_to_own_key, False)])
+@simulated(nodes=3, contexts=True)
+async def test_edits_on_two_workers_warn_if_they_lose_an_addition(cluster, client, how, is_lost):
+    await client.agent("lead").run(write, "append_to_list", "first")
+    async with cluster.connect() as other:
+        await asyncio.gather(*(agent.run(count, how.__name__) for agent in (client.agent("a"), other.agent("b"))))
+    runs = [client.agent(run.agent).get_run(run.id) async for run in client.runs()]
+    warnings = {each for run in runs for each in (await run.info()).warnings}
+    assert ["while someone else changed it" in each for each in warnings] == [True] * is_lost
+    assert (await client.agent("lead").run(total) < 10) == is_lost

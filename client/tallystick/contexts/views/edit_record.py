@@ -30,6 +30,7 @@ class EditRecord:
 
     Attributes:
         opened: by the name of a board, the tasks that have got the status `open`.
+        rewritten_roots: those in which the function has replaced a value after it had read them.
         replacements: they are recorded only with `keeps_replacements`, since that reads the old values.
     """
 
@@ -37,6 +38,7 @@ class EditRecord:
         self.keeps_replacements = keeps_replacements
         self.replacements: Final[dict[tuple[str, str | None], Replacement]] = {}
         self.read_roots: Final[set[str]] = set()
+        self.rewritten_roots: Final[set[str]] = set()
         self.opened: Final[dict[str, set[str]]] = defaultdict(set)
         self.copies: Final[list[tuple[str, object, object]]] = []
         """For each list or dict that the function has got, its root, the value itself, and its earlier content."""
@@ -77,9 +79,12 @@ def was_read[T](root: str, value: T) -> T:
 
 def replacing(root: str, key: str | None, read: Callable[[], object]) -> None:
     """Record that the program is about to replace a value. `read` must not count as a read of the program."""
-    if (record := RECORD.get()) is None or not record.keeps_replacements:
+    if (record := RECORD.get()) is None:
         return
-    if (root, key) not in record.replacements and len(record.replacements) < _REPLACEMENTS:
+    if root in record.read_roots:
+        record.rewritten_roots.add(root)
+    has_room = record.keeps_replacements and len(record.replacements) < _REPLACEMENTS
+    if has_room and (root, key) not in record.replacements:
         record.replacements[root, key] = Replacement(root, key, read, root in record.read_roots, read())
 
 
