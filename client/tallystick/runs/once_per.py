@@ -49,7 +49,7 @@ class OnceSteps:
         Raises:
             Invalid: this execution has called it with other arguments, or with other captured values.
         """
-        name, step, digest = call.once_name(), call.step, call.digest
+        name, step, digest = call.once_name(), call.step, call.free_digest
         classes = marks_with_subclass_fields(call.once_values)
         first_digest, first_classes, first, first_owner = self._first_calls.setdefault(
             name, (digest, classes, step, call.owner)
@@ -83,7 +83,7 @@ class OnceSteps:
             pitfalls.object_differs(f"the result of step {step.label}", fields)
         described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name, once_per=step.once_per)
         described.once_step, described.classes = call, classes
-        described.once_given, stored = digest, self._replay.stored
+        described.once_given, stored = call.digest, self._replay.stored
         with suppress(Invalid):  # A lambda was no step before it had a name.
             if stored.by_name and (stored.has_label(step.label) or stored.has_label(function_name(step.function))):
                 described.effect = STEP  # The run made those calls before the step had `once_per`.

@@ -179,7 +179,7 @@ class Replay:
         control: None for a run that is no workflow.
         before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
         retries: how often a workflow's run has been retried.
-        error_problem: the warning about a stored error that may have come back with another class, or "".
+        class_problem: the warning about a stored error or result that may have come back with another class, or "".
         earlier_error_classes: those that functions had defined before this execution, if it has a stored error.
         is_replay: an earlier execution has stored a call or a note.
         made_labels: those of the calls that this execution has begun, since they had no stored outcome.
@@ -217,7 +217,7 @@ class Replay:
         self.unknown_outcomes: Final = UnknownOutcomes(self.notes, self.has_result)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
-        self.error_problem = ""
+        self.class_problem = ""
         self.earlier_error_classes: Container[type] = ()
         self.is_replay = False
         self.made_labels: Final[set[str]] = set()
@@ -827,7 +827,7 @@ def outer_of(scope: Scope) -> str:
 
 def _once_origin(call: Call, made: StepCall) -> Origin:
     """Return what later runs compare with their own call, when they get the result of this step with `once_per`."""
-    return Origin(owner=call.owner, classes=call.classes, given=made.digest if made.has_free_arguments else "")
+    return Origin(owner=call.owner, classes=call.classes, given=made.free_digest)
 
 
 async def _before_outcome(call: Call) -> None:

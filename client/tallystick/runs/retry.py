@@ -53,6 +53,9 @@ class GiveUp(Exception):
     In a step, it ends the attempts and says that the step's effect did not happen, so nobody is asked whether it did.
     In the function of a run, it ends the run for good, and the next call of `Agent.run` begins a new one.
 
+    A later call for the same `once_per` gets the same `effect_key`. If your service keeps a refusal under that key, as
+    payment services do, add the id of the customer's attempt or card to `once_per`.
+
     Example:
         @tallystick.step(name="sms", once_per="number")
         def send_sms(number):

@@ -235,9 +235,10 @@ class StepCall:
         return [self.arguments[name] for name in self.step.once_per]
 
     @property
-    def has_free_arguments(self) -> bool:
-        """Whether a step that happens once has arguments that `once_per` doesn't name."""
-        return not self.given.keys() <= {*self.step.once_per}
+    def free_digest(self) -> str:
+        """For a step that happens once, the digest of the arguments that `once_per` doesn't name, or "" without any."""
+        free = {name: value for name, value in self.given.items() if name not in self.step.once_per}
+        return digest_of(free) if free else ""
 
     def once_name(self) -> str:
         """Return the name of a step that happens once."""

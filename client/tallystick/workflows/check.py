@@ -232,7 +232,7 @@ class _DryExecution(Execution):
             await asyncio.wait([code], timeout=_UNWIND_S)
             code.cancel()
         problem = self._why_held or problem or await self._hidden_error(code) or self._dry_cancel.problem()
-        problem = problem or self._replay.error_problem or await self._missing_price()
+        problem = problem or self._replay.class_problem or await self._missing_price()
         effects = await self._unasked_effects()
         at_risk = dict.fromkeys([*filter(self._may_repeat, effects), *await self._replaced_effects()])
         others = [each for each in effects if each not in at_risk and not self._is_left_by_retry(each)]

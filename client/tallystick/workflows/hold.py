@@ -330,7 +330,8 @@ class Hold:
             in_replay += ". Another task waits at agent.limit. If the stored call belongs to that task, don't keep it"
         return in_replay, (
             f"Deploy the earlier code again, or use the stored call with `{command} {keep}`. With `repeat` in place of "
-            "`keep`, the new call is made too. Choose that if the deploy adds a call"
+            "`keep`, the new call is made too. Choose that if the deploy adds a call. If there was no deploy, the code "
+            "makes a value that differs in each replay, such as a random id, so move that into a step"
         )
 
     def _needs_name(self, passed: Sequence[StoredCall]) -> bool:

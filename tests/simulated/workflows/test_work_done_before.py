@@ -57,6 +57,17 @@ async def test_a_plain_run_logs_that(cluster, client, run_warnings):
     assert ["was skipped" in each for each in run_warnings()] == [True]
 
 
+@simulated()
+async def test_a_number_and_its_text_are_the_same_value(cluster, client, run_warnings):
+    async def refund(_agent, orders):
+        for order in orders:
+            await refund_with_key(order, 10)
+
+    for orders in ([7, "7"], ["7"]):
+        await client.agent("a").run(refund, orders)
+    assert (happened, run_warnings()) == ([(7, 10)], [])
+
+
 @tallystick.step
 async def handle_request(amount):
     await refund_with_key(7, amount)

@@ -88,9 +88,9 @@ class MixUps:
     async def check_once_arguments(self, call: Call, once: StepCall) -> None:
         """Warn if a step with `once_per` gets the result of an earlier call that had other arguments."""
         own, ended_seq = self._stored.lasting.get(call.name), call.found.ended_seq if call.found else 0
-        if not (ended_seq and once.has_free_arguments) or (own and is_replayed_by(own, call)):
+        if not ended_seq or (own and is_replayed_by(own, call)) or not (given := once.free_digest):
             return
-        if (await self._origins.at(ended_seq)).given not in ("", once.digest):
+        if (await self._origins.at(ended_seq)).given not in ("", given):
             call.caller.scope.run.warn(_OTHER_ARGUMENTS.format(call.label))
 
     def warn_of_hidden_difference(self, call: Call, classes: str, values: list[object]) -> None:

@@ -97,7 +97,7 @@ def remembered_error(run: Run, stored: dict[str, Any]) -> Exception:
     """Rebuild an error for a replay, and warn if the code may handle it in another way. Any thread may call this."""
     error = rebuilt_error(stored, keeps_names=True)
     if warning := add_local_bases(error, run.replay.earlier_error_classes) or class_warning(stored):
-        run.replay.error_problem = warning
+        run.replay.class_problem = warning
         run.warn(warning)
     for warning in filter(None, (size_warning(stored), marker_warning(stored))):
         run.warn(warning)
