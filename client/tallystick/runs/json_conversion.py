@@ -199,12 +199,19 @@ class Types:
         install = "" if _has_pydantic() else " Dataclasses need no extra; most other classes need tallystick[pydantic]."
         return f"{self._shown}: its {_place(name)} has {loss.described(remedy + install)}"
 
-    def convert(self, name: str, value: JSON | Shaped) -> object:
-        """Return the value of the parameter `name`, or of "return", as it is annotated."""
+    def convert(self, name: str, value: JSON | Shaped, on_change: Callable[[Invalid], None] | None = None) -> object:
+        """Return the value of the parameter `name`, or of "return", as it is annotated.
+
+        Args:
+            on_change: gets the problem if the value had fitted when it was stored, and is now returned as JSON.
+        """
         try:
             return self.validate(name, value)
         except ValueError as error:
-            return self.unfit(name, value, error)
+            if on_change is None or not (isinstance(value, Shaped) and "fits" in value.shape):
+                return self.unfit(name, value, error)
+        on_change(self._changed_class(name, "no longer fits its annotation, so it can only come back as JSON"))
+        return without_shape(value)
 
     def unfit(self, name: str, value: JSON | Shaped, error: ValueError) -> object:
         """Warn that a value does not fit its annotation, and return it as JSON."""
@@ -259,9 +266,9 @@ class Types:
     def _changed_class(self, name: str, problem: str) -> Invalid:
         what = name if self._function is reader else f"{self._shown}: its stored {_place(name)}"
         return Invalid(
-            f"{what} {problem}. While runs are open, keep each class in the annotation, and give its new fields a "
-            "default. If you have renamed a class, keep the earlier name for a subclass of the new one. Then retry "
-            "the run"
+            f"{what} {problem}. While runs are open, keep each class in the annotation, give its new fields a "
+            "default, and keep the values of enums. If you have renamed a class, keep the earlier name for a subclass "
+            "of the new one. Then retry the run"
         )
 
     def classes(self, names: Iterable[str]) -> Iterator[type]:

@@ -135,7 +135,7 @@ class Run:
             )
         finally:
             self.tasks_in_steps.remove(task)
-        return call.step.types.convert("return", result)
+        return call.step.types.convert("return", result, self.result_has_changed)
 
     async def call_async(self, scope: Scope, call: StepCall) -> object:
         """Run a step whose function is a coroutine function, and return its result.
@@ -151,7 +151,7 @@ class Run:
             self.warn(problem)  # A framework may catch the error, and tell only its model.
             raise RuntimeError(problem)
         result = await self._call(scope.caller(is_thread=False), call, StepCall.run_async)
-        return call.step.types.convert("return", result)
+        return call.step.types.convert("return", result, self.result_has_changed)
 
     async def _call(self, caller: Caller, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step, or return its result if it is known."""
@@ -377,6 +377,13 @@ class Run:
         pitfalls.warn_once(warning)
         if self.workflow and not self.has_ended:
             self.loop.call_soon_threadsafe(self.replay.notes.warn, warning)
+
+    def result_has_changed(self, problem: Invalid) -> None:
+        """Stop a strict run, or else warn, since a result that comes back as JSON fails each `isinstance` quietly."""
+        if self.replay.divergence.is_strict:
+            raise problem
+        self.replay.class_problem = problem.message
+        self.warn(problem.message)
 
     def used_outside_steps(self) -> None:
         """Record that the run's code reads or writes its own agent, and warn if the run has steps."""

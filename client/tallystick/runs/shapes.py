@@ -83,6 +83,8 @@ class Shapes:
         unions, _ = self._choices_in(wanted)
         shape = _describe(value, objects, marks_dicts=any(each.mapping for each in unions))
         if not objects:
+            if any(class_names(shape)) and self._returns(wanted, value, stored, shape):  # It has enums.
+                shape["fits"] = True
             return shape, False
         returns = functools.partial(self._returns, wanted, value, stored, shape)
         is_exact = returns()

@@ -575,6 +575,7 @@ def converted_result(run: RunHandle[Any], stored: JSON) -> object:
 
 def typed_result(types: Types, stored: JSON, run: JSON, *, counts: bool) -> object:
     """Do the same without a handle. Each replay gets the same values for new fields; see `Scope.first_defaults`."""
-    if (scope := CURRENT.get()) and not scope.run.has_ended:
-        stored = types.with_first_defaults(stored, functools.partial(scope.first_defaults, run, counts=counts))
-    return types.convert("return", stored)
+    if (scope := CURRENT.get()) is None or scope.run.has_ended:
+        return types.convert("return", stored)
+    stored = types.with_first_defaults(stored, functools.partial(scope.first_defaults, run, counts=counts))
+    return types.convert("return", stored, scope.run.result_has_changed)
