@@ -1452,8 +1452,9 @@ class Agent:
         If the run has read the context, and the function then replaces a value that someone else has changed since,
         the run gets a warning. That covers the keys of a map, a register, and a whole text or list. It isn't checked
         after a `wait_for` on the context or an edit that has a result. If the function has read that root itself, the
-        run gets a warning only if the nodes find that another edit has changed the value at the same time. One of the
-        two is then lost, so keep a total in a counter, to which all workers can add.
+        run gets a warning only if the nodes find that another edit has changed the value at the same time, also on a
+        board. One of the two is then lost, so keep a total in a counter, to which all workers can add. Two runs can
+        also take the same item from a list, without a warning, so hand out work with a board and `claim`.
 
         Example:
             await agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))

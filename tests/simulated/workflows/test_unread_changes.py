@@ -108,6 +108,14 @@ def add_to_register(plan, _name):
     plan.register("total").set((plan.register("total").value or 0) + 1)
 
 
+def add_next_task(plan, _name):
+    plan.board("tasks").add(f"t{len(plan.board('tasks'))}")
+
+
+def add_own_task(plan, name):
+    plan.board("tasks").add(f"{name}{len(plan.board('tasks'))}")
+
+
 @tallystick.workflow(strict=True)
 async def count(agent, how):
     name = agent.name
@@ -118,10 +126,19 @@ async def count(agent, how):
 @tallystick.workflow
 async def total(agent):
     content = await agent.read_context("plan")
-    return content.get("total") or sum(content["doc"].values())
+    return content.get("total") or len(content.get("tasks", ())) or sum(content["doc"].values())
 
 
-@pytest.mark.parametrize(("how", "is_lost"), [(add_to_key, True), (add_to_register, True), (add_to_own_key, False)])
+@pytest.mark.parametrize(
+    ("how", "is_lost"),
+    [
+        (add_to_key, True),
+        (add_to_register, True),
+        (add_next_task, True),
+        (add_to_own_key, False),
+        (add_own_task, False),
+    ],
+)
 @simulated(nodes=3, contexts=True)
 async def test_edits_on_two_workers_warn_if_they_lose_an_addition(cluster, client, how, is_lost):
     await client.agent("lead").run(write, "append_to_list", "first")

@@ -14,7 +14,7 @@ from typing import Final, cast
 
 from tallystick._rpc.repeating import if_undecided
 from tallystick.contexts.views.claims import Claim, Claims, check_task
-from tallystick.contexts.views.edit_record import RECORD, handed_out
+from tallystick.contexts.views.edit_record import RECORD, handed_out, overwriting, was_read
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
 from tallystick.contexts.views.root import MapRoot, ReplicaAccess, View, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
@@ -56,10 +56,10 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         return handed_out(self._name, fields)
 
     def __contains__(self, task: object) -> bool:
-        return isinstance(task, str) and bool(self._keys(task))
+        return was_read(self._name, isinstance(task, str) and bool(self._keys(task)))
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._tasks())
+        return iter(was_read(self._name, self._tasks()))
 
     def items(self) -> ItemsView[str, dict[str, Value]]:
         """Return the tasks with their fields, as they are now."""
@@ -70,14 +70,14 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         return self.tasks().values()
 
     def __len__(self) -> int:
-        return self._count(task_of)
+        return was_read(self._name, self._count(task_of))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r}, {self.tasks()!r:.200})"
 
     def tasks(self, *, status: str | None = None) -> dict[str, dict[str, Value]]:
         """Return all tasks with their fields, sorted by name; only those with this status, if given."""
-        tasks = self._tasks().items()
+        tasks = was_read(self._name, self._tasks()).items()
         return {task: handed_out(self._name, each) for task, each in tasks if status in (None, each.get("status"))}
 
     def add(self, task: str, **fields: ValueLike) -> None:
@@ -100,7 +100,8 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
             return
         if plain.get(f"{task}/status") == OPEN and (record := RECORD.get()):
             record.opened[self._name].add(task)
-        is_bare = "status" not in fields and task not in self
+        overwriting(self._name)
+        is_bare = "status" not in fields and not self._keys(task)
         with self._edit(sets=plain) as root:
             if is_bare:
                 self._mark(ADDED, task)

@@ -77,14 +77,18 @@ def was_read[T](root: str, value: T) -> T:
     return value
 
 
+def overwriting(root: str) -> None:
+    """Record that the program is about to set a value, which it may have computed from that root."""
+    if (record := RECORD.get()) and root in record.read_roots:
+        record.rewritten_roots.add(root)
+
+
 def replacing(root: str, key: str | None, read: Callable[[], object]) -> None:
     """Record that the program is about to replace a value. `read` must not count as a read of the program."""
-    if (record := RECORD.get()) is None:
+    overwriting(root)
+    if (record := RECORD.get()) is None or not record.keeps_replacements:
         return
-    if root in record.read_roots:
-        record.rewritten_roots.add(root)
-    has_room = record.keeps_replacements and len(record.replacements) < _REPLACEMENTS
-    if has_room and (root, key) not in record.replacements:
+    if (root, key) not in record.replacements and len(record.replacements) < _REPLACEMENTS:
         record.replacements[root, key] = Replacement(root, key, read, root in record.read_roots, read())
 
 
