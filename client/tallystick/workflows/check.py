@@ -254,7 +254,7 @@ class _DryExecution(Execution):
         if not problem and (made := await self._replay.outdated.made_with_newer_results(self._scope)):
             problem = f"a step gets its earlier result back, although {made[0].label} was called with the newer one"
         if not problem and self._replay.outdated.has_changed_turn:
-            problem = "a limit, a guardrail or a validator no longer ends one of its turns as it did before"
+            problem = "a limit, guardrail, validator or output type no longer ends one of its turns as it did before"
         if not problem and self._was_waiting and (label := self._dry.unrecorded_writes.suspect):
             problem = f"it may repeat a call of {label}, since a worker of 0.3.0 made such calls without storing them"
         if problem and is_adapters_marker(new_call):
@@ -395,10 +395,9 @@ class _DryExecution(Execution):
         return effects + [each for each in begun if each.label.startswith(CHILD)]
 
     def _waiting_tools(self) -> list[StoredCall]:
-        """Return the unfinished tools in which the program has called a step, as it may before a subagent."""
+        """Return the unfinished tools that have called a step or a subagent."""
         stored = self._replay.stored
-        steps = (each for each in stored.by_name.values() if is_of_program(self._scope, each.label))
-        outer = {id_ for each in steps for id_ in each.origin.outer_ids}
+        outer = {id_ for each in stored.by_name.values() for id_ in each.origin.outer_ids}
         tools = (stored.get(call.name) for call in self._dry.stopped if call.label.startswith("tool/"))
         return [each for each in tools if each and each.id in outer]
 

@@ -349,9 +349,11 @@ def caller_of(*tools):
     return Agent("test", name="boss", tools=tools, capabilities=[TallystickDurability()])
 
 
-def test_the_check_lists_a_tool_that_has_called_a_step_before_its_subagent():
+@pytest.mark.parametrize("has_step", [True, False])
+def test_the_check_lists_a_tool_whose_subagent_waits(has_step):
     async def delegate() -> str:
-        await take_time(1)
+        if has_step:
+            await take_time(1)
         return (await Agent("test", name="sub", tools=[refund], capabilities=[TallystickDurability()]).run("7")).output
 
     async def check(_cluster, client):

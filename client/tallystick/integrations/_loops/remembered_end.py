@@ -160,8 +160,8 @@ class RememberedEnd:
     def _add_changed_turn(self, earlier: StoredCall) -> None:
         problem = (
             f"a turn of agent {self._name!r} no longer ends as it did before, so the run may repeat that turn's work "
-            "or use a rejected reply. A limit, guardrail or validator may have changed, or may read something outside "
-            "a step. Parallel turns that share their usage can cause this too"
+            "or use a rejected reply. A limit, guardrail, validator or output type may have changed, or may read "
+            "something outside a step. Parallel turns that share their usage can cause this too"
         )
         self._scope.run.replay.outdated.add_changed_turn(earlier, problem)
 
