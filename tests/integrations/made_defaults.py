@@ -6,7 +6,7 @@ from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr, field_validator, model_validator
+from pydantic import AliasChoices, BaseModel, Field, SecretStr, create_model, field_validator, model_validator
 
 from tests.integrations.loop_checks import PROGRAM, execute
 
@@ -93,3 +93,13 @@ class OutputDefaults:
         first, replayed = results_of(lambda _: self.output(kind, {"n": 1}))
         assert first.ref == replayed.ref
         assert ["could not restore the output" in each for each in PROGRAM["warnings"]] == [True]
+
+    @pytest.mark.parametrize("is_list", [False, True])
+    @pytest.mark.parametrize(
+        ("default", "warnings"), [(0, 1), (Field(0, validation_alias=AliasChoices("cents", "amount")), 0)]
+    )
+    def test_a_renamed_field_gives_a_warning_if_it_gets_its_default(self, default, warnings, is_list):
+        kinds = iter([create_model("Refund", amount=(int, 0)), create_model("Refund", cents=(int, default))])
+        sent = {"response": [{"amount": 40}]} if is_list else {"amount": 40}
+        results_of(lambda _: self.output(list[next(kinds)] if is_list else next(kinds), sent))
+        assert ["no field of Refund" in each for each in PROGRAM["warnings"]] == [True] * warnings

@@ -34,6 +34,7 @@ from tallystick.runs.annotated_classes import allowed_classes, rivals_of_text
 from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
 from tallystick.runs.shapes import (
     Shapes,
+    class_with_renamed_field,
     has_factories,
     lost_objects,
     made_defaults,
@@ -203,15 +204,33 @@ class Types:
         """Return the value of the parameter `name`, or of "return", as it is annotated.
 
         Args:
-            on_change: gets the problem if the value had fitted when it was stored, and is now returned as JSON.
+            on_change: gets the problem if the value had fitted when it was stored, and its class has changed too much.
         """
+        if not (isinstance(value, Shaped) and "fits" in value.shape):
+            on_change = None
         try:
-            return self.validate(name, value)
+            restored = self.validate(name, value)
         except ValueError as error:
-            if on_change is None or not (isinstance(value, Shaped) and "fits" in value.shape):
+            if on_change is None:
                 return self.unfit(name, value, error)
+        else:
+            if on_change and (problem := self.renamed_field(name, restored, value)):
+                on_change(problem)
+            return restored
         on_change(self._changed_class(name, "no longer fits its annotation, so it can only come back as JSON"))
         return without_shape(value)
+
+    def renamed_field(self, name: str, restored: object, stored: JSON | Shaped) -> Invalid | None:
+        """Return the error for a stored object that has come back with a default in place of one of its values."""
+        # `validate` has logged any key that is lost, so most values need no second look.
+        has_lost = name in self._warned and isinstance(stored, Shaped) and "has_classes" in stored.shape
+        if not (has_lost and (kind := class_with_renamed_field(restored, without_shape(stored)))):
+            return None
+        return Invalid(
+            f"{self._shown}: its stored {_place(name)} has a key that is no field of {kind}, while another field gets "
+            "its default. If you have renamed that field, let the class also accept its earlier name. Otherwise, keep "
+            "the removed field while runs are open. Then retry the run"
+        )
 
     def unfit(self, name: str, value: JSON | Shaped, error: ValueError) -> object:
         """Warn that a value does not fit its annotation, and return it as JSON."""

@@ -379,7 +379,7 @@ class Run:
             self.loop.call_soon_threadsafe(self.replay.notes.warn, warning)
 
     def result_has_changed(self, problem: Invalid) -> None:
-        """Stop a strict run, or else warn, since a result that comes back as JSON fails each `isinstance` quietly."""
+        """Stop a strict run, or else warn, since the code would quietly act on another value than it had before."""
         if self.replay.divergence.is_strict:
             raise problem
         self.replay.class_problem = problem.message

@@ -35,7 +35,7 @@ from copy import deepcopy
 from datetime import datetime
 from enum import Enum
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, cast
 from zoneinfo import ZoneInfo
 
 from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
@@ -347,6 +347,26 @@ def lost_objects(restored: object, shape: Shape) -> Iterator[Loss]:
     if _is_of_other_class(restored, shape) or shape.get("changed"):
         name = _plain_name(type(restored).__name__)
         yield Loss(_plain_name(shape.get("class", name)), name, is_cut="cut" in shape)
+
+
+def class_with_renamed_field(value: object, stored: JSON) -> str:
+    """Return the class of an object that has ignored a key of its JSON and has also used a default, or ""."""
+    for each, part, _ in _with_json(value, stored, named_shape(value)):
+        if _lacks_keys(each, part):
+            own = cast("dict[str, JSON]", to_json(each))
+            gained = [own[key] for key in own.keys() - part.keys()]
+            # A validator may have moved a value to its new name.
+            if gained and any(part[key] not in gained for key in part.keys() - own.keys() - _read_keys(type(each))):
+                return type(each).__name__
+    return ""
+
+
+def _read_keys(kind: Any) -> set[object]:
+    """Return the names and validation aliases of a model's fields."""
+    fields = getattr(kind, "model_fields", {})
+    aliases = (field.validation_alias for field in fields.values())
+    choices = (choice for each in aliases for choice in getattr(each, "choices", [each]))
+    return {*fields, *(getattr(each, "path", [each])[0] for each in choices)}
 
 
 def class_names(shape: Shape) -> Iterator[str]:

@@ -129,6 +129,8 @@ class Workflow[ResultT]:
                 return self.types.unfit(name, given, error)
             detail = self.types.unfit_fields(name, error)
         else:
+            if is_strict and (problem := self.types.renamed_field(name, value, given)):
+                raise problem
             return self.types.stable(name, value, given, functools.partial(fill, name) if fill else None)
         raise Invalid(
             f"workflow {self.name}: the argument {name!r} does not fit its annotation{detail}. "

@@ -27,6 +27,7 @@ def data_class(**fields):
         (model, {"item": str, "price": int}, 1),
         (model, {"item": int}, 1),
         (model, {"item": str, "price": (int, 0)}, 0),
+        (model, {"article": (str, "")}, 1),
         (data_class, {"item": str, "price": int}, 1),
         (data_class, {"item": str}, 0),
     ],

@@ -68,6 +68,14 @@ def test_a_deploy_may_add_a_field():
     assert not PROGRAM["warnings"]
 
 
+def test_the_envelope_of_a_union_is_no_ignored_key():
+    kinds = [Invoice, create_model("Refund", amount=int, note=(str, ""))]
+    sent = {"result": {"kind": "Refund", "data": {"amount": 40}}}
+    first, _ = results_of(lambda _: sending(sent, output_type=PromptedOutput(kinds)).run("go"))
+    assert first.output.amount == 40
+    assert not PROGRAM["warnings"]
+
+
 def test_a_tool_that_runs_again_gets_the_same_arguments():
     seen = []
 

@@ -4,7 +4,7 @@ import enum
 from dataclasses import make_dataclass
 
 import pytest
-from pydantic import create_model
+from pydantic import AliasChoices, Field, create_model
 
 import tallystick
 from tests.simulated.workflows.harness import happened, has_status, simulated
@@ -27,6 +27,11 @@ def member(*, is_new):
     return kind, lambda: kind.REFUND
 
 
+def renamed(*, is_new):
+    kind = create_model("Refund", **{"cents" if is_new else "amount": (int, 0)})
+    return kind, lambda: kind(amount=40)
+
+
 def deployed(returned, make, *, strict):
     async def decide(_agent=None):
         return make()
@@ -45,9 +50,12 @@ def deployed(returned, make, *, strict):
 
 
 @pytest.mark.parametrize("strict", [True, False])
-@pytest.mark.parametrize(("kind", "is_child"), [(model, False), (model, True), (dataclasses, False), (member, False)])
+@pytest.mark.parametrize(
+    ("kind", "is_child"),
+    [(model, False), (model, True), (dataclasses, False), (member, False), (renamed, False), (renamed, True)],
+)
 @simulated()
-async def test_a_result_does_not_turn_into_json_unnoticed(cluster, client, kind, is_child, strict):
+async def test_a_result_does_not_change_unnoticed(cluster, client, kind, is_child, strict):
     old, new = (deployed(*kind(is_new=each), strict=strict) for each in (False, True))
     async with client.worker(*old):
         await has_status(run := await client.agent("a").start(old[0], is_child), "waiting")
@@ -58,5 +66,31 @@ async def test_a_result_does_not_turn_into_json_unnoticed(cluster, client, kind,
     async with client.worker(*new):
         await has_status(run, "failed" if strict else "done")
     info = await run.info()
-    assert "no longer fits its annotation" in (info.error if strict else info.warnings[0])
+    problem = "another field gets its default" if kind is renamed else "no longer fits its annotation"
+    assert problem in (info.error if strict else info.warnings[0])
     assert happened == ([] if strict else ["continued"])
+
+
+@pytest.mark.parametrize(
+    ("fields", "fits"),
+    [
+        ({"cents": (int, 0)}, False),
+        ({"cents": (int, Field(0, validation_alias=AliasChoices("cents", "amount"))), "note": (str, "")}, True),
+        ({"amount": int, "note": (str, "")}, True),
+        ({}, True),
+    ],
+)
+@simulated()
+async def test_a_strict_run_takes_an_argument_unless_its_field_is_renamed(cluster, client, fields, fits):
+    def paying(kind):
+        async def pay(_agent, refund):
+            happened.append(refund)
+
+        pay.__annotations__ = {"refund": kind}
+        return tallystick.workflow(name="pay", strict=True)(pay)
+
+    kind, make = renamed(is_new=False)
+    run = await client.agent("a").start(paying(kind), make())
+    async with client.worker(paying(create_model("Refund", **fields))):
+        await has_status(run, "done" if fits else "failed")
+    assert len(happened) == fits

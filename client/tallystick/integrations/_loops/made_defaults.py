@@ -16,16 +16,22 @@ from typing import Any, Final
 from pydantic import BaseModel, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
-from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, to_json
+from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.integrations._loops.approved_defaults import Schema, omits_marked_field, unstated_defaults
 from tallystick.integrations._loops.loop import Loop, model_output_digest
-from tallystick.runs.notes import DEFAULTS
+from tallystick.runs.notes import DEFAULTS, DIVERGED
 from tallystick.runs.scope import Scope
-from tallystick.runs.shapes import marked_like
+from tallystick.runs.shapes import class_with_renamed_field, marked_like
 
 _EMPTY_FACTORIES: Final = (list, dict, set, tuple)
+_ENVELOPES: Final = ({"result"}, {"data", "kind"}, {"response"})
+"""The frameworks have the model put some outputs into objects with these keys, under the first one of each."""
+_IGNORED_KEY: Final = (
+    "{} has a key that is no field of {}, while another field gets its default. Check what the run has done with that "
+    "default. If you have renamed the field, let the class also accept its earlier name"
+)
 
 
 def with_first_defaults(loop: Loop, place: JSON, sent: object, value: Any, schema: Schema, *, tool: str = "") -> Any:
@@ -39,6 +45,8 @@ def with_first_defaults(loop: Loop, place: JSON, sent: object, value: Any, schem
         return value
     with suppress(ValueError):
         sent = json.loads(sent or "{}") if isinstance(sent, str) else sent
+    what = f"an argument of the tool {tool!r}" if tool else f"the output of agent {loop.name!r}"
+    _warn_of_ignored_key(scope, what, sent, value)
     notes, key = scope.run.replay.notes, digest_of([scope.identity, loop.id, tool, place, model_output_digest(sent)])
     first = note.value if (note := notes.get(DEFAULTS, key)) else {}
     walk = _Walk(dict(first.get("fields", {})), unstated_defaults(sent, schema))
@@ -48,12 +56,26 @@ def with_first_defaults(loop: Loop, place: JSON, sent: object, value: Any, schem
         if walk.first or walk.has_lost:
             notes.replace(DEFAULTS, key, {"fields": walk.first, "type": names, "digest": digest})
     elif (walk.has_lost or first["digest"] != digest) and not (tool and loop.replays_result(f"tool/{tool}", place)):
-        what = f"an argument of the tool {tool!r}" if tool else f"the output of agent {loop.name!r}"
         notes.warn(
             f"a replay could not restore {what}, so steps and services may have got two different values. Its type "
             "has changed, or makes up a field that the run cannot keep, as a validator may. Make such a value in a step"
         )
     return value
+
+
+def _warn_of_ignored_key(scope: Scope, what: str, sent: Any, value: object) -> None:
+    """A deploy may have renamed a field since the model's reply was stored, or the model has misspelled it."""
+    own_keys = value if isinstance(value, dict) else stored_fields(type(value)) or ()
+    for keys in _ENVELOPES:
+        if isinstance(sent, dict) and sent.keys() == keys and keys.isdisjoint(own_keys):
+            sent = sent[min(keys)]
+    if isinstance(value, dict) and isinstance(sent, dict):  # Parts are paired by position, and defaults add some.
+        sent = {key: sent.get(key) for key in value}
+    if kind := class_with_renamed_field(value, sent):
+        replay, problem = scope.run.replay, _IGNORED_KEY.format(what, kind)
+        if replay.notes.get(DIVERGED, digest_of(problem)) is None:  # Otherwise it was so with the earlier code too.
+            replay.class_problem = problem
+        replay.notes.warn(problem)
 
 
 @dataclass

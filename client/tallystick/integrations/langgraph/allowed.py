@@ -19,11 +19,12 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from typing_extensions import is_typeddict
 
 from tallystick._model.conversion import is_model
+from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.round_trips import changed_field, nested_values
 from tallystick.integrations.langgraph.values import Value
 from tallystick.runs.lookalikes import ADD_FIELD
 from tallystick.runs.losses import Loss
-from tallystick.runs.shapes import lost_objects, named_shape
+from tallystick.runs.shapes import class_with_renamed_field, lost_objects, named_shape
 
 type Name = tuple[str, str]
 """The module and the name of a class, as the serializer stores them."""
@@ -227,13 +228,15 @@ def _packed(serde: SerializerProtocol, blobs: Iterable[bytes]) -> Iterator[bytes
 
 
 def _fits(serde: SerializerProtocol, kind: Any, code: int, data: bytes) -> bool:
-    """Return False if a class refuses the stored argument (code 0), arguments (1) or fields of an object."""
+    """Return False if a class refuses the stored argument (code 0), arguments (1) or fields, or has renamed one."""
     if _holds_data(kind):
         try:
             stored = serde.loads_typed(("msgpack", data))[2]
-            kind(stored) if code == 0 else kind(*stored) if code == 1 else kind(**stored)
+            made = kind(stored) if code == 0 else kind(*stored) if code == 1 else kind(**stored)
         except Exception:  # noqa: BLE001 - a validator may raise anything
             return False
+        with suppress(Invalid):  # LangGraph stores some values that have no JSON.
+            return not class_with_renamed_field(made, stored)
     return True
 
 
