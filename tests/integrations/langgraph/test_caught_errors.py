@@ -11,6 +11,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
+from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
@@ -398,5 +399,9 @@ def test_a_run_warns_if_a_task_in_a_subgraph_gets_the_result_for_another_input()
             await tallystick.current_run().agent.sleep(20)
 
     run(graph_of(settle))
-    assert made == ["first"]
-    assert ["another input than before" in each for each in warnings()] == [True]
+    if is_at_least("langgraph", "1.3"):
+        assert made == ["first"]
+        assert ["another input than before" in each for each in warnings()] == [True]
+    else:  # It runs the finished task again, and the run warns of that too.
+        assert made == ["first", "second"]
+        assert sorted("another input than before" in each for each in warnings()) == [False, True]

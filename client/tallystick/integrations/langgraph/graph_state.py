@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
-from dataclasses import fields, is_dataclass
 from datetime import datetime
 from typing import Any, Final
 from zoneinfo import ZoneInfo
@@ -14,7 +13,12 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.names import is_field
-from tallystick.integrations.langgraph.round_trips import changed_field, nested_values, unstored_attribute
+from tallystick.integrations.langgraph.round_trips import (
+    changed_field,
+    field_without_init,
+    nested_values,
+    unstored_attribute,
+)
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import Run
 
@@ -81,7 +85,7 @@ def _loss_of(value: object) -> tuple[str, str] | None:
         )
     if isinstance(value, deque) and value.maxlen is not None:
         return "a deque with a maxlen", "doesn't store that limit, so the deque may grow. Cut a list to length instead"
-    if is_dataclass(value) and (name := next((each.name for each in fields(value) if not each.init), "")):
+    if name := field_without_init(value):
         return f"a {type(value).__name__} whose field {name!r} has init=False", (
             "passes all stored fields to the class, so it can't create that object again after a failed attempt, a "
             "wait or a crash. Give the field a default instead, or make it a property"

@@ -7,7 +7,7 @@ converts a value converts it again.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from datetime import date, time, timedelta
 from enum import Enum
 from itertools import islice
@@ -34,8 +34,9 @@ class ChangedField(NamedTuple):
     name: str
 
     def __str__(self) -> str:
+        part = f"the field {self.name!r} of " if self.name else ""
         return (
-            f"the field {self.name!r} of a {self.kind.__name__} is loaded with another value than it has now, since "
+            f"{part}a {self.kind.__name__} is loaded with another value than it has now, since "
             "LangGraph passes the stored fields to the class again. Give a model with aliases populate_by_name=True, "
             "and let validators and __post_init__ leave a value as it is once they have converted it"
         )
@@ -59,9 +60,17 @@ def _is_users_object(value: object) -> bool:
 def changed_field(serde: SerializerProtocol, outputs: Iterable[object]) -> ChangedField | None:
     """Store and load each of the user's objects in a task's output, and return the first difference."""
     for value in filter(_is_users_object, nested_values(outputs, enters=lambda each: not _is_users_object(each))):
-        if (path := _difference(value, values.load(serde, values.dump(serde, value)))) is not None:
+        loaded = values.load(serde, values.dump(serde, value))
+        if loaded is None and field_without_init(value):  # That has its own warning, and later versions load a dict.
+            continue
+        if (path := _difference(value, loaded)) is not None:
             return ChangedField(type(value), ".".join(path))
     return None
+
+
+def field_without_init(value: Any) -> str:
+    """Return the name of a dataclass's field that its constructor doesn't take, or else ""."""
+    return next((each.name for each in fields(value) if not each.init), "") if is_dataclass(value) else ""
 
 
 def unstored_attribute(value: Any) -> str:
