@@ -54,7 +54,8 @@ class GiveUp(Exception):
     In the function of a run, it ends the run for good, and the next call of `Agent.run` begins a new one.
 
     A later call for the same `once_per` gets the same `effect_key`. If your service keeps a refusal under that key, as
-    payment services do, add the id of the customer's attempt or card to `once_per`.
+    payment services do, pass the step the id of the customer's attempt too, and send a key that combines the two. Leave
+    that id out of `once_per`, so that the order is still paid only once.
 
     Example:
         @tallystick.step(name="sms", once_per="number")
