@@ -23,7 +23,7 @@ from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_adapters_marker, is_of_program, is_unmarked_effect
+from tallystick.runs.changes.candidates import APPROVAL, is_adapters_marker, is_of_program, is_unmarked_effect
 from tallystick.runs.changes.lost_questions import Asked, asked_questions
 from tallystick.runs.changes.outdated_decisions import SKIPS_ANSWER
 from tallystick.runs.identity import ASK, CHILD, LIMIT, NAMED_STEP, STEP, WAITS
@@ -395,10 +395,12 @@ class _DryExecution(Execution):
         return effects + [each for each in begun if each.label.startswith(CHILD)]
 
     def _waiting_tools(self) -> list[StoredCall]:
-        """Return the unfinished tools that have called a step or a subagent."""
+        """Return the tools that have called a step or a subagent, and are unfinished or wait for an approval."""
         stored = self._replay.stored
         outer = {id_ for each in stored.by_name.values() for id_ in each.origin.outer_ids}
-        tools = (stored.get(call.name) for call in self._dry.stopped if call.label.startswith("tool/"))
+        tools = [stored.get(call.name) for call in self._dry.stopped if call.label.startswith("tool/")]
+        for label in sorted({call.label for call in self._dry.stopped if call.label.startswith(APPROVAL)}):
+            tools += stored.with_label(f"tool/{label.removeprefix(APPROVAL)}")  # One that has asked runs again.
         return [each for each in tools if each and each.id in outer]
 
     def _interrupted_tasks(self) -> list[StoredCall]:

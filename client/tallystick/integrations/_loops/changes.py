@@ -123,9 +123,12 @@ async def call_checked(
     answers, has_used_key = MissedAnswers(scope), False
     effects = scope.effects = Effects(scope, tool, had_own_key=began_with_own_key(scope, scope.identity))
     refusal: Invalid | None = None
+    new_labels: set[str] = set()
 
     def check(action: Action) -> None:
         nonlocal refusal, has_used_key
+        if action.scope is scope and not scope.run.replay.stored.get(action.name):
+            new_labels.add(action.label)
         refusal = refusal or answers.check_call(scope, tool, action)
         uses_key = action.uses_key and action.scope is scope
         if uses_key:
@@ -149,7 +152,23 @@ async def call_checked(
         raise refusal
     answers.check_end(scope, tool)
     effects.check_end(None, has_warning=was_asked_too_late(scope))
+    if scope.identity != scope.inside:
+        await _warn_of_changed_steps(scope, tool, new_labels)
     return result
+
+
+async def _warn_of_changed_steps(scope: Scope, tool: str, new_labels: set[str]) -> None:
+    """Take a tool that runs again, as after an approval. Unchanged code can get here, so it only warns."""
+    stored, first = scope.run.replay.stored, digest_of(scope.identity)
+    for label in sorted(each for each in new_labels if is_of_program(scope, each) and stored.has_label(each)):
+        with outside_runs():
+            await stored.read_origins(label)
+        if any(each.origin.scope_id == first and each.id not in scope.asked for each in stored.with_label(label)):
+            scope.run.replay.notes.warn(
+                f"{tool} has run again, as after an approval, and has called {label} with other arguments than before. "
+                "If a deploy has changed that call, check whether the tool has done what was approved, and whether an "
+                "effect has happened twice. With identified_by, a step keeps its result"
+            )
 
 
 async def check_before_approval(scope: Scope, tool_call: StepCall, port_check: PortCheck | None) -> str:
