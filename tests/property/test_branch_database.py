@@ -103,10 +103,22 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     DELETIONS,
 )
 FIRST = [Operation(OperationKind.SET, ("x",), b"0")]
-# Every fourth command comes again at the end: those with a key are retries.
-HISTORIES = st.lists(COMMANDS, min_size=10, max_size=30).map(
-    lambda commands: [append(FIRST, FIRST, agent="a"), append(FIRST, agent="ab"), *commands, *commands[::4]]
-)
+
+
+def _history(commands: list[Command], agent: str, branch: str) -> list[Command]:
+    """Chance seldom ends a step that has begun or deletes a branch that exists, so each history tries both."""
+    main = target(agent, MAIN)
+    pairs = [
+        BeginStep(START_MS, main, "s3", 0, STEP),
+        EndStep(START_MS, main, "s3", 1, has_failed=True, mutation=STEP),
+        Fork(START_MS, main, branch, None, None, "me"),
+        DeleteBranch(START_MS, target(agent, branch)),
+    ]
+    # Every fourth command comes again at the end: those with a key are retries.
+    return [append(FIRST, FIRST, agent="a"), append(FIRST, agent="ab"), *commands, *pairs, *commands[::4]]
+
+
+HISTORIES = st.builds(_history, st.lists(COMMANDS, min_size=10, max_size=30), AGENT, NEW)
 SETTINGS = settings(max_examples=share_of(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
