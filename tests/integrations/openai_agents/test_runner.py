@@ -37,6 +37,8 @@ async def blocking(*arguments, **options):
         return await asyncio.wrap_future(pool.submit(run))
 
 
+# The oldest SDK calls that function in `run_sync`.
+@pytest.mark.filterwarnings("ignore:'asyncio.get_event_loop_policy' is deprecated:DeprecationWarning:agents.run")
 @pytest.mark.parametrize("run", [Runner.run, streamed, blocking])
 async def test_a_run_gets_the_history_up_to_its_limit(run, sessions, session, twin):
     agent = answering("a1", "a2", "a3", "a4", "a5")
