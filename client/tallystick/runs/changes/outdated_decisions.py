@@ -783,7 +783,7 @@ def _has_free_arguments(call: Call) -> bool:
     """Return whether an effect is found again even if some of its arguments have changed."""
     if call.once_per is None:
         return bool(call.given)
-    return call.once_step is not None and bool(call.once_step.free_digest)
+    return call.once_step is not None and not call.once_step.given.keys() <= {*call.once_per}
 
 
 def _between(replacements: list[Replacement], calls: Iterable[StoredCall]) -> list[StoredCall]:
