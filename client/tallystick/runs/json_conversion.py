@@ -274,7 +274,7 @@ class Types:
             self._log(name, self.shapes.lost_keys(wanted, restored, plain, shape))
             if name != "state":  # `StepState` warns when a step changes the class.
                 self._log(name, self.shapes.ambiguous_class(wanted, restored, plain, shape))
-                # The execution that stored them may have kept them, with an earlier annotation or on Python 3.11.
+                # An earlier execution may have kept these keys, with another annotation or on Python 3.11.
                 self._log(name, first_lost_key(plain, restored))
         return restored
 

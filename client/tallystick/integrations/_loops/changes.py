@@ -158,7 +158,7 @@ async def call_checked(
 
 
 async def _warn_of_changed_steps(scope: Scope, tool: str, new_labels: set[str]) -> None:
-    """Take a tool that runs again, as after an approval. Unchanged code can get here, so it only warns."""
+    """Warn if a tool that runs again replaces a stored step. Unchanged code can do that too, so no run is held."""
     stored, first = scope.run.replay.stored, digest_of(scope.identity)
     for label in sorted(each for each in new_labels if is_of_program(scope, each) and stored.has_label(each)):
         with outside_runs():
