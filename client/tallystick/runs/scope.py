@@ -79,7 +79,7 @@ class Scope:
         inside: name of the step that the code belongs to; "" for the run itself.
         id: the digest of that name.
         identity: the name from which its key and the digests of its calls follow. It differs from `inside` only if a
-            framework calls a tool again once the approval has come that the tool itself had asked for.
+            finished tool is called again, by a retry or after the approval that the tool itself had asked for.
         context: the context variables as they were when its step began, if the program uses an agent framework.
         asked: the digests of the names of the calls that were made in it, at any depth.
         unasked: by label, the stored calls that it may yet ask for.
@@ -101,6 +101,7 @@ class Scope:
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
         is_graph_part: it is that of a node or a tool under `run_graph`.
         asks_for_framework: it is that of a step in which an adapter asks for the approval of a tool call.
+        follows_approval: it is that of a tool which runs again after the approval that it has asked for itself.
         effects: in a step of the program or a tool, it compares the effects of this attempt with earlier ones.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
@@ -112,6 +113,7 @@ class Scope:
     on_call: Callable[[Action], None] | None = None
     is_graph_part = False
     asks_for_framework = False
+    follows_approval = False
     effects: Effects | None = None
     clock: StepClock | None = None
     parents_place: ParentsPlace | None = None
@@ -150,6 +152,11 @@ class Scope:
     def chain(self) -> tuple[Scope, ...]:
         """The scopes from that of the run down to this one."""
         return (*self._outer, self)
+
+    @property
+    def first_id(self) -> str:
+        """The id of the finished call that it continues, or else its own."""
+        return self.id if self.identity == self.inside else digest_of(self.identity)
 
     @property
     def has_taken_key(self) -> bool:

@@ -246,6 +246,14 @@ class StoredCalls:
             found += each.unasked[label]
         return found
 
+    async def unasked_of_first_call(self, scope: Scope, label: str) -> list[StoredCall]:
+        """If a scope continues a finished tool, return that tool's own calls with a label that it hasn't asked for."""
+        if (first_id := scope.first_id) == scope.id:
+            return []
+        await self.read_origins(label)
+        calls = self._inside.get((stored_label(label), first_id), ())
+        return [each for each in calls if each.origin.scope_id == first_id and each.id not in scope.asked]
+
     async def unasked_after(self, scope: Scope, name: str) -> list[StoredCall]:
         """Return the unasked calls of a scope that earlier executions began after a certain call, the newest first."""
         if (first := self.by_name.get(name)) is None or first.step is None:

@@ -1,4 +1,4 @@
-"""A tool calls a step and raises `ApprovalRequired`, and a deploy changes that step's prompt before the yes."""
+"""A tool calls steps and raises `ApprovalRequired`, so it runs again after the yes. A deploy may come in between."""
 
 import pytest
 from pydantic_ai import Agent, ApprovalRequired, RunContext
@@ -6,11 +6,11 @@ from pydantic_ai import Agent, ApprovalRequired, RunContext
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
 from tests.integrations.durable_scenario import simulate
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, poll
 
 pytestmark = pytest.mark.slow
 
-PROMPTS = []
+PROMPT, EFFECTS = [""], []
 
 
 @tallystick.step
@@ -18,30 +18,115 @@ async def propose(prompt):
     return len(prompt)
 
 
-async def refund(ctx: RunContext) -> int:
-    amount = await propose(PROMPTS[-1])
+@tallystick.step(identified_by="part")
+async def look_up(part):
+    return len(part)
+
+
+@tallystick.step
+async def send(value, *, effect_key):
+    EFFECTS.append(value)
+
+
+@tallystick.step
+async def log(value):
+    EFFECTS.append(value)
+
+
+async def pays(ctx: RunContext) -> None:
+    amount = await propose(PROMPT[0])
     if not ctx.tool_call_approved:
         raise ApprovalRequired(metadata={"amount": amount})
-    return amount
+    EFFECTS.append(amount)
 
 
-@tallystick.workflow(strict=True)
-async def refunds(_agent):
-    return (await Agent("test", name="bot", tools=[refund], capabilities=[TallystickDurability()]).run("go")).output
+async def reserves(ctx: RunContext) -> None:
+    await send(await propose(PROMPT[0]))
+    if not ctx.tool_call_approved:
+        raise ApprovalRequired
 
 
-@pytest.mark.parametrize(("prompt", "warnings"), [("old", 0), ("a new one", 1)])
-def test_the_check_lists_the_tool_and_the_run_warns_of_its_changed_step(prompt, warnings):
+async def looks_up_two_parts(ctx: RunContext) -> None:
+    if not ctx.tool_call_approved:
+        raise ApprovalRequired(metadata={"size": await look_up("summary")})
+    EFFECTS.append(await look_up("body"))
+
+
+async def sends_two_messages(ctx: RunContext) -> None:
+    await send(ctx.tool_call_approved)
+    if not ctx.tool_call_approved:
+        raise ApprovalRequired
+
+
+async def logs_two_lines(ctx: RunContext) -> None:
+    await log(ctx.tool_call_approved)
+    if not ctx.tool_call_approved:
+        raise ApprovalRequired
+
+
+TOOLS = {each.__name__: each for each in (pays, reserves, looks_up_two_parts, sends_two_messages, logs_two_lines)}
+
+
+async def turn(_agent, tool):
+    await Agent("test", name="bot", tools=[TOOLS[tool]], capabilities=[TallystickDurability()]).run("go")
+
+
+def approve_after_deploy(tool, prompt, *, decision=None, strict=True):
+    """Return the run's warnings. With a decision, the run must be held before any further effect."""
+    workflow, warnings = tallystick.workflow(strict=strict)(turn), []
+
     async def scenario(_cluster, client):
-        PROMPTS[:] = ["old"]
-        async with client.worker(refunds):
-            await has_status(run := await client.agent("ann").start(refunds), "waiting")
-            PROMPTS.append(prompt)
-            [check] = await client.check_runs(refunds)
-            assert [each.partition(":")[0] for each in check.unchecked] == ["tool/refund"]
+        PROMPT[0], EFFECTS[:] = "old", []
+        async with client.worker(workflow):
+            await has_status(run := await client.agent("ann").start(workflow, tool.__name__), "waiting")
+            PROMPT[0], effects = prompt, [*EFFECTS]
+            [check] = await client.check_runs(workflow)
+            assert [each.partition(":")[0] for each in check.unchecked] == [f"tool/{tool.__name__}"]
             [question] = [each async for each in client.questions()]
             await client.answer(question, value=True)
+
+            async def is_held():
+                return "after an approval" in ((await run.info()).detail or "")
+
+            if decision:
+                await poll(is_held, within_s=60, what="the hold")
+                assert effects == EFFECTS
+                await run.resolve(decision, call="test_steps_before_approval.propose" if decision == "keep" else None)
             await run.result(timeout_s=60)
-        assert ["other arguments than before" in each for each in (await run.info()).warnings] == [True] * warnings
+        warnings.extend((await run.info()).warnings)
 
     simulate(scenario)
+    return warnings
+
+
+@pytest.mark.parametrize("tool", [pays, reserves])
+@pytest.mark.parametrize("prompt", ["old", "new"])
+def test_a_step_with_the_same_result_lets_the_tool_continue(tool, prompt):
+    assert (approve_after_deploy(tool, prompt), EFFECTS) == ([], [3])
+
+
+@pytest.mark.parametrize("tool", [pays, reserves])
+def test_another_result_holds_a_strict_run_and_keep_gives_it_the_approved_one(tool):
+    assert (approve_after_deploy(tool, "longer", decision="keep"), EFFECTS) == ([], [3])
+
+
+def test_repeat_lets_the_tool_use_the_new_result():
+    assert (approve_after_deploy(pays, "longer", decision="repeat"), EFFECTS) == ([], [6])
+
+
+def test_a_run_that_is_not_strict_warns():
+    [warning] = approve_after_deploy(pays, "longer", strict=False)
+    assert "after an approval that may be about the earlier result" in warning
+
+
+def test_calls_with_other_values_of_identified_by_are_no_change():
+    assert (approve_after_deploy(looks_up_two_parts, "old"), EFFECTS) == ([], [4])
+
+
+@pytest.mark.parametrize(
+    ("tool", "expected"), [(sends_two_messages, "has now ended without it"), (logs_two_lines, "other arguments")]
+)
+def test_an_effect_with_other_arguments_only_warns_since_unchanged_code_makes_those(tool, expected):
+    [warning] = approve_after_deploy(tool, "old")
+    assert expected in warning
+    assert EFFECTS == [False, True]

@@ -152,22 +152,22 @@ async def call_checked(
         raise refusal
     answers.check_end(scope, tool)
     effects.check_end(None, has_warning=was_asked_too_late(scope))
-    if scope.identity != scope.inside:
-        await _warn_of_changed_steps(scope, tool, new_labels)
+    if scope.first_id != scope.id:
+        await _warn_of_unmarked_effects(scope, tool, new_labels)
     return result
 
 
-async def _warn_of_changed_steps(scope: Scope, tool: str, new_labels: set[str]) -> None:
-    """Warn if a tool that runs again replaces a stored step. Unchanged code can do that too, so no run is held."""
-    stored, first = scope.run.replay.stored, digest_of(scope.identity)
-    for label in sorted(each for each in new_labels if is_of_program(scope, each) and stored.has_label(each)):
+async def _warn_of_unmarked_effects(scope: Scope, tool: str, new_labels: set[str]) -> None:
+    """Warn if a tool that runs again replaces a step which has returned nothing, and so must have acted."""
+    replay = scope.run.replay
+    for label in sorted(each for each in new_labels if is_of_program(scope, each)):
         with outside_runs():
-            await stored.read_origins(label)
-        if any(each.origin.scope_id == first and each.id not in scope.asked for each in stored.with_label(label)):
-            scope.run.replay.notes.warn(
+            passed = await replay.stored.unasked_of_first_call(scope, label)
+            found = await replay.log.find(passed[0].name) if passed and not passed[0].origin.effect else None
+        if found and found.is_completed and found.result is None:
+            replay.notes.warn(
                 f"{tool} has run again, as after an approval, and has called {label} with other arguments than before. "
-                "If a deploy has changed that call, check whether the tool has done what was approved, and whether an "
-                "effect has happened twice. With identified_by, a step keeps its result"
+                "If a deploy has changed that call, check whether an effect has happened twice"
             )
 
 

@@ -224,6 +224,7 @@ class Loop:
             attempted = _scope()
             if name != first and (is_approved or (is_tool and end.is_made_again(first))):
                 _scope().identity = first  # The tool keeps its steps and its key.
+                _scope().follows_approval = not end.is_made_again(first)
                 warn_before_repeat(_scope())
             forget_ends_before_retry(outer)
             self.parallel_tools.attempt_begins(_scope())

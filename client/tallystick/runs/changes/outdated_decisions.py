@@ -52,6 +52,11 @@ ACTS_ON_OTHERS: Final = frozenset({CLAIM_LABEL, "claim.finish", "run.cancel", "r
 """These calls do no harm if they are repeated, so they aren't effects. But a changed step may pick another target."""
 
 _OVERTURNS: Final = "before a wait that the run had already reached, so it may act on a matter that was settled"
+_HAS_KEY: Final = "which has already taken its effect_key. It may now use that key for another effect"
+_HAS_APPROVAL: Final = (
+    "which runs again after an approval that may be about the earlier result. If the tool is meant to make two "
+    "different calls, name the argument that differs in identified_by"
+)
 _RESULT_KEY: Final = digest_of(["result for parent"])
 _DELEGATES: Final = (*ADDRESSED, EDIT_CONTEXT)
 _AWAITS_OTHERS: Final = (WAIT_FOR, RESULT, RESULTS, "agent.run")
@@ -346,7 +351,7 @@ class OutdatedDecisions:
         if not (scope.inside and self._has_changes(scope)):
             return
         if self._steps.is_suspect(call):
-            await self._check_own_key(call)
+            await self._check_before_own_effect(call)
         elif call.has_outcome and not call.is_kept and self._replay.is_effect(call):
             async with cast("Control", self._replay.control).calling(scope):
                 if effects := await self._after_other_tasks(partial(self._if_of_replaced, call)):
@@ -360,10 +365,10 @@ class OutdatedDecisions:
             found = await self._undecided(effect.caller.scope)
         return _between(found, filter(None, [self._stored.get(effect.name)]))
 
-    async def _check_own_key(self, call: Call) -> None:
-        """Hold the run or warn before code that has already taken its own effect key gets a changed step's result.
+    async def _check_before_own_effect(self, call: Call) -> None:
+        """Hold the run or warn before code that already has its effect key or its approval gets a changed result.
 
-        That is the last moment at which the run can be stopped, since the use of a key is no call.
+        That is the last moment at which the run can be stopped, since such code may act without any further call.
         """
         scope, key = call.caller.scope, digest_of(["checked for own key", call.name])
         if self._notes.get(REPLACED, key):
@@ -371,7 +376,8 @@ class OutdatedDecisions:
 
         async def replaced() -> list[StoredCall]:
             with scope.order.looking():
-                return [each.old for each in await self._steps.find(scope) if each.name == call.name]
+                steps = [each.old for each in await self._steps.find(scope) if each.name == call.name]
+                return [each for each in steps if each.origin.scope_id == scope.id or not _is_for_item(each)]
 
         async def note(decision: Decision | None) -> None:
             self._notes.replace(REPLACED, key, {}, [decision.hold] if decision else [])
@@ -379,15 +385,13 @@ class OutdatedDecisions:
 
         has_key = scope.has_taken_key or self._replay.reads_key(function_in(scope.inside))
         async with cast("Control", self._replay.control).calling(scope):
-            if not has_key or scope.id in self._reuse_keys:
+            if not (has_key or scope.follows_approval) or scope.id in self._reuse_keys:
                 if await replaced():
                     await note(None)  # A key that the code takes from here on belongs to the new result.
             elif steps := await self._after_other_tasks(replaced):
                 ending = _ending(has_failed=self._notes.get(FAILURE, call.key) is not None)
-                problem = (
-                    f"a changed call of {call.label} has {ending} inside {function_in(scope.inside)}, which has "
-                    "already taken its effect_key. It may now use that key for another effect"
-                )
+                risk = _HAS_APPROVAL if scope.follows_approval else _HAS_KEY
+                problem = f"a changed call of {call.label} has {ending} inside {function_in(scope.inside)}, {risk}"
                 decision = await self._decide(call, replace(steps[0], can_be_kept=False), problem)
                 self._reuse_keys.add(scope.id)
                 await note(decision)

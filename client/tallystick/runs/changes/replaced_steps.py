@@ -299,7 +299,7 @@ class ReplacedSteps:
 
     async def _skipped(self, scope: Scope, label: str) -> list[StoredCall]:
         """Return the ended calls of a step that the code hasn't asked for, and that unchanged code wouldn't skip."""
-        unasked = await self._stored.unasked(scope, label)
+        unasked = await self._stored.unasked_of_first_call(scope, label) + await self._stored.unasked(scope, label)
         ended = (each for each in unasked if self._replay.has_result(each.name) or self._failure(each.name))
         steps = [each for each in ended if self._is_due(each, scope)]
         inner = await self._stored.inside_asked_steps(steps, scope)
@@ -324,7 +324,7 @@ class ReplacedSteps:
     def _is_due(self, stored: StoredCall, scope: Scope) -> bool:
         """Return whether unchanged code in a scope would ask for a stored call."""
         may_skip = stored.origin.is_skippable or self._notes.follows_retried_failure(stored.seq)
-        return stored.origin.scope_id == scope.id and not may_skip
+        return stored.origin.scope_id in (scope.id, scope.first_id) and not may_skip
 
     async def added_or_removed(self, scope: Scope, count: int, since_seq: float) -> list[StoredCall]:
         """Compare the first results in a scope with those that were stored before a seq, and return the difference.
