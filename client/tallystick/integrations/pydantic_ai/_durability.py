@@ -28,7 +28,7 @@ from pydantic_ai import (
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, UseThreadExecutor
-from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior
+from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior, UserError
 from pydantic_ai.messages import (
     AgentStreamEvent,
     ModelMessage,
@@ -99,6 +99,11 @@ from tallystick.workflows.values import Suspended
 
 _KEY: Final = "tallystick_key"
 _SPENT: Final = "tallystick_usage"
+_ASKS_TWICE: Final = (
+    "the tool {!r} has raised ApprovalRequired again after its approval, but Pydantic AI asks only once for each call. "
+    "Let the tool raise ModelRetry there, so that the model makes a new call, or let it ask with "
+    "`current_run().agent.ask`. Then start a new run"
+)
 _FAILED_KINDS: Final = ("model_retry", "validation_error")
 """The outcomes of a tool that count toward its `retries`. If they end the turn, the run's retry calls it again."""
 _USAGE: Final = TypeAdapter(RunUsage)
@@ -116,6 +121,8 @@ class _AgentRun:
     is_unchecked: bool = False
     """A hook or validator has yet to pass the last reply."""
     is_prompt_checked: bool = False
+    asks_twice: str = ""
+    """The name of a tool that has raised `ApprovalRequired` although it had an approval."""
     final_reply: ModelResponse | None = None
     text: ReplyText | None = None
     """That of the last reply, while a hook or validator can still change or reject it."""
@@ -339,6 +346,12 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             if turn is None:  # Otherwise its save gets the cancel, and keeps the answer.
                 await loop.before_return()
             return result
+
+    async def on_run_error(self, ctx: RunContext[Any], *, error: BaseException) -> AgentRunResult[Any]:
+        running = _RUNNING.get()
+        if running and running.id == ctx.run_id and running.asks_twice and isinstance(error, UserError):
+            raise UserError(_ASKS_TWICE.format(running.asks_twice)) from error
+        return await super().on_run_error(ctx, error=error)
 
     async def wrap_node_run(self, ctx: RunContext[Any], *, node: Any, handler: Any) -> Any:
         watching: AbstractContextManager[None] = nullcontext()
@@ -569,6 +582,8 @@ class _Step:
                 if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
                     running.text.add(reply.text or "")
         tally(ctx.usage, added)
+        if is_tool and ctx.tool_call_approved and stored["kind"] == "approval_required" and (running := _RUNNING.get()):
+            running.asks_twice = params.name
         if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
             await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result

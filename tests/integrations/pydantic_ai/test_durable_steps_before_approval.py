@@ -64,7 +64,13 @@ async def logs_two_lines(ctx: RunContext) -> None:
         raise ApprovalRequired
 
 
-TOOLS = {each.__name__: each for each in (pays, reserves, looks_up_two_parts, sends_two_messages, logs_two_lines)}
+async def insists() -> None:
+    raise ApprovalRequired
+
+
+TOOLS = {
+    each.__name__: each for each in (pays, reserves, looks_up_two_parts, sends_two_messages, logs_two_lines, insists)
+}
 
 
 async def turn(_agent, tool):
@@ -91,7 +97,8 @@ def approve_after_deploy(tool, prompt, *, decision=None, strict=True):
             if decision:
                 await poll(is_held, within_s=60, what="the hold")
                 assert effects == EFFECTS
-                await run.resolve(decision, call="test_steps_before_approval.propose" if decision == "keep" else None)
+                step = "test_durable_steps_before_approval.propose"
+                await run.resolve(decision, call=step if decision == "keep" else None)
             await run.result(timeout_s=60)
         warnings.extend((await run.info()).warnings)
 
@@ -130,3 +137,17 @@ def test_an_effect_with_other_arguments_only_warns_since_unchanged_code_makes_th
     [warning] = approve_after_deploy(tool, "old")
     assert expected in warning
     assert EFFECTS == [False, True]
+
+
+def test_a_second_request_for_approval_fails_with_advice():
+    workflow = tallystick.workflow(turn)
+
+    async def scenario(_cluster, client):
+        async with client.worker(workflow):
+            await has_status(run := await client.agent("ann").start(workflow, "insists"), "waiting")
+            [question] = [each async for each in client.questions()]
+            await client.answer(question, value=True)
+            with pytest.raises(Exception, match="'insists' has raised ApprovalRequired again"):
+                await run.result(timeout_s=60)
+
+    simulate(scenario)
