@@ -62,7 +62,7 @@ class CutCalls:
         assert self.outcome(cut, 100, status) == (calls, 0)
         assert self.outcome(cut, 0, status) == (0, 1)
 
-    def warnings_after(self, cut, *, budget=10, price=PRICE, is_cancelled=False, **options):
+    def warnings_after(self, cut, *, budget=10, price=PRICE, is_cancelled=False, after_s=3, **options):
         """Cut off a run's first execution. Return how many warnings of such calls it has once it has ended."""
         has_begun, is_first = asyncio.Event(), True
 
@@ -81,7 +81,7 @@ class CutCalls:
             async with client.worker(replayed, grace_s=0) if cut == "stop" else killed_afterwards(cluster, replayed):
                 run = await client.agent("ann").start(talk)
                 await has_begun.wait()
-                await cluster.sleep(3)
+                await cluster.sleep(after_s)
             is_first = False
             if cut == "timeout":
                 await run.retry()
@@ -98,6 +98,9 @@ class CutCalls:
     @pytest.mark.parametrize("cut", ["kill", "stop"])
     def test_a_call_that_was_lost_with_its_worker_gives_the_warning(self, cut):
         assert self.warnings_after(cut) == 1
+
+    def test_it_does_so_if_the_kill_comes_early_in_the_call(self):
+        assert self.warnings_after("kill", after_s=0.05) == 1
 
     def test_it_does_so_even_if_a_cancel_prevents_the_next_attempt(self):
         assert self.warnings_after("kill", is_cancelled=True) == 1

@@ -692,6 +692,8 @@ class Replay:
                 await self.notes.forget(call.to_forget)
                 call.to_forget.clear()
                 await self.notes.write()
+                # A replay has to know that a tool has begun, since a guardrail may now refuse it.
+                needs_begin = step.is_tool or step.is_budgeted or call.needs_origin
                 return await self.log.step(
                     call.name,
                     effect,
@@ -700,8 +702,7 @@ class Replay:
                     change=(lambda: changes) if has_state else None,
                     cause=_once_origin(call, step_call).cause if step.once_per else call.cause,
                     # The answer to a begin has the key, and shows whether the state in memory is still the newest.
-                    # A replay has to know that a tool has begun, since a guardrail may now refuse it.
-                    may_defer=not (step.once_per or step.takes_key or has_state or step.is_tool or call.needs_origin),
+                    may_defer=not (step.once_per or step.takes_key or has_state or needs_begin),
                     shown=step_call.given,
                 )
 

@@ -62,6 +62,7 @@ class StepFunction:
         replacements: what tests have put in place of its body.
         is_tool: it calls a tool in the loop of a framework's agent, and so counts as an effect.
         is_effect: it is another call of such a loop that counts as an effect.
+        is_budgeted: it is a model call of such a loop, and a budget has to learn of it even if its worker dies.
         loop_input: for a call of such a loop, the digest of that loop's prompt and context.
         tool_input: as in `Call`.
         turn_input: for a loop's first call, `LoopInput.to_store`, with the digest of its whole input.
@@ -82,6 +83,7 @@ class StepFunction:
     replacements: list[Callable[..., object]] = field(default_factory=list, compare=False, kw_only=True)
     is_tool: bool = field(default=False, kw_only=True)
     is_effect: bool = field(default=False, kw_only=True)
+    is_budgeted: bool = field(default=False, kw_only=True)
     loop_input: str = field(default="", kw_only=True)
     tool_input: str = field(default="", kw_only=True)
     turn_input: str = field(default="", kw_only=True)

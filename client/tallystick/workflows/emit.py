@@ -75,6 +75,7 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
     If a timeout, a cancel or a broken stream cuts off a model call, a framework's adapter counts the tokens that the
     stream has reported so far. Many streams report them only at their end, and a run with a budget then gets a warning.
     So it does if a worker is killed during an adapter's call. For the call of a plain step, a kill gives no warning.
+    A graph stores the begin of a model call while it sends the request, so a kill during that write gives none either.
 
     A budget counts only the figures that it names. If it names `dollars` or tokens, and a step reports other tokens but
     not that figure, the run gets a warning. So it does if a step runs a framework's agent without its adapter, and

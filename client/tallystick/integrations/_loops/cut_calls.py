@@ -80,7 +80,7 @@ def note_open_call(scope: Scope, model: str, options: LoopOptions) -> None:
             PartialUsage(model).count(options, asyncio.CancelledError())
     elif has_model_budget(scope):
         scope.run.replay.notes.add(BEGUN, _open_key(scope), {"model_call_in": [each.id for each in scope.chain[1:]]})
-        write_notes_soon(scope)
+        write_notes_soon(scope, after_s=0)  # The callback of a graph can't wait for this write.
 
 
 def note_ended_call(scope: Scope) -> None:
@@ -105,11 +105,11 @@ def warn_of_lost_calls(scope: Scope, name: str, options: LoopOptions) -> None:
         execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY)
 
 
-def write_notes_soon(scope: Scope) -> None:
-    """Store the notes after the delay of a step's begin, which saves the commits for a call that ends at once."""
+def write_notes_soon(scope: Scope, after_s: float = BEGIN_AFTER_S) -> None:
+    """Store the notes in the background. The delay saves the commits for a call that ends at once."""
 
     async def write() -> None:
-        await asyncio.sleep(BEGIN_AFTER_S)
+        await asyncio.sleep(after_s)
         if _live_execution(scope):
             with suppress(TallystickError):  # The run's next write tries again.
                 await scope.run.replay.notes.write()

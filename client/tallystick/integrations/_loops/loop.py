@@ -262,6 +262,7 @@ class Loop:
             retry=retry,
             is_tool=is_tool,
             is_effect=is_effect,
+            is_budgeted=label == f"model/{self.name}" and has_model_budget(outer),
             loop_input=self.input_digest,
             tool_input=model_output_digest(arguments),
             only_asks=only_asks,
