@@ -1,6 +1,7 @@
 """Warnings about a tool's lost change to the context, its lost question, and its time in a queue."""
 
 import asyncio
+import itertools
 import time
 
 import pytest
@@ -71,6 +72,35 @@ async def check_hold_for_shop(client, workflow, kind):
         await run.result(timeout_s=600)
     assert [*world.bank] == ["order"]
     assert ["has changed during" in each for each in (await run.info()).warnings] == [True] * is_lost
+
+
+class Account:
+    def __init__(self, customer_id, calls):
+        self.customer_id, self.calls = customer_id, calls
+
+    async def refund(self) -> None: ...
+
+
+KINDS_OF_BINDINGS = ["closure", "method", "captured object", "counter"]
+
+
+def check_warning_for_other_item(kind, call):
+    """`call(agent, tool)` makes a turn without a key. Each execution binds the tool to another number."""
+    numbers = itertools.count()
+
+    def refunding(number):
+        account = Account(7, number) if kind == "counter" else Account(number, 0)
+
+        async def of_number() -> int:
+            return number
+
+        async def of_account() -> int:
+            return account.customer_id
+
+        return {"closure": of_number, "captured object": of_account}.get(kind, account.refund)
+
+    execute(lambda agent: call(agent, refunding(next(numbers))))
+    assert ["captured variables" in each for each in PROGRAM["warnings"]] == [True] * (kind != "counter")
 
 
 class ToolWarnings:
@@ -169,6 +199,11 @@ class ToolWarnings:
 
         shared, PROGRAM["body"] = Shop(), body
         simulate(lambda _cluster, client: check_hold_for_shop(client, replayed, kind))
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
+    def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(self, kind):
+        check_warning_for_other_item(kind, lambda _agent, refund: self.call(refund))
 
     def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
         execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))

@@ -25,7 +25,14 @@ from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations import durable_scenario as shared
 from tests.integrations.durable_scenario import Message, simulate, world
 from tests.integrations.langgraph.graphs import thread
-from tests.integrations.tool_warnings import KINDS_OF_SHOPS, Shop, adding, check_hold_for_shop
+from tests.integrations.tool_warnings import (
+    KINDS_OF_BINDINGS,
+    KINDS_OF_SHOPS,
+    Shop,
+    adding,
+    check_hold_for_shop,
+    check_warning_for_other_item,
+)
 from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
 from tests.simulated.workflows.test_deploys import is_held
 
@@ -489,6 +496,18 @@ def test_a_strict_run_is_held_if_a_tool_has_changed_its_own_data(kind):
 
     shared_shop = Shop()
     simulate(lambda _cluster, client: check_hold_for_shop(client, shop, kind))
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
+def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(kind):
+    async def call(agent, refund):
+        tools = ToolNode([tool("refund", description="Refund.")(refund)])
+        graph = StateGraph(MessagesState).add_node("t", tools).add_edge(START, "t").compile()
+        reply = AIMessage("", id="1", tool_calls=[{"name": "refund", "args": {}, "id": "1"}])
+        await run_graph(agent, graph, {"messages": [reply]})
+
+    check_warning_for_other_item(kind, call)
 
 
 def test_a_node_that_changes_a_captured_variable_gets_a_warning(caplog):

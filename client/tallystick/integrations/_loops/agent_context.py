@@ -15,6 +15,7 @@ from functools import cached_property
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
 
 from pydantic import BaseModel
 
@@ -60,6 +61,22 @@ def snapshot(context: object, scope: Scope | None = None) -> Snapshot:
         return Snapshot(_digest(context, package, is_whole=False), _digest(context, package, is_whole=True))
     except Exception:  # noqa: BLE001 - another thread is changing it, or a proxy in it refuses to be read
         return Snapshot("", "")
+
+
+def item_names(value: object, scope: Scope) -> list[str]:
+    """Return a plain value, or the texts and ids in one of the program's objects. Other numbers may be counters."""
+    if isinstance(value, bool):
+        return []
+    if isinstance(value, SCALARS):
+        return [str(value)]
+    package = execution.package if (execution := execution_of(scope)) else ""
+    if is_handle(value) or _is_of_library(type(value).__module__, package):
+        return []
+    return [
+        str(each)
+        for name, each in _attributes(value, with_private=False)
+        if isinstance(each, str | UUID) or (isinstance(each, int) and name.rpartition("_")[2] == "id")
+    ]
 
 
 def data_digest(value: object, scope: Scope) -> str:

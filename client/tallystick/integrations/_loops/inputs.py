@@ -1,8 +1,8 @@
 """Notice that a stored turn of a framework's agent has got an input that may mean something else.
 
 A turn without a key is found by its count, so another prompt may be that of another item. A strict run is held for it.
-Other instructions or another history only give it a warning, since they may be just another wording.
-The digests don't cover closures or the inside of ordinary objects, so turns whose inputs look equal are logged.
+Other instructions, another history or other names in its tools only give it a warning, since they may be harmless.
+The digests don't cover all that is inside closures and objects, so turns whose inputs look equal are logged.
 
 A turn with a key may get any input, and every turn may get other instructions. But if these change after a new or
 changed call, that call may have chosen another order or customer, so the run is held too. A call in a child task or a
@@ -35,6 +35,7 @@ from tallystick.integrations._loops.call_names import place_digest
 from tallystick.integrations._loops.changes import may_have_handled_error, unasked_steps
 from tallystick.integrations._loops.moves import Displaced, Inputs, Moves
 from tallystick.integrations._loops.series import Series
+from tallystick.integrations._loops.tool_variables import BOUND_VALUES
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import repeat_key
 from tallystick.runs.changes.divergence import Decision
@@ -58,6 +59,8 @@ _REPAIRED: Final = "in a turn that had failed"
 _ONE_KEEP: Final = ". If you have only reworded its prompts, one `keep` covers its later stored turns too"
 _SHARES_KEY: Final = "and its turns with that key have changed places"
 _ONLY_IF_INSERTED: Final = ". That is right for an inserted turn. If you have removed or swapped turns, undo the deploy"
+_OTHER_BACKGROUND: Final = "other instructions, or another history or config"
+_OTHER_TOOLS: Final = "tools or nodes with other values in their objects or captured variables"
 _LOOKS_EQUAL: Final = (
     "agent {!r} has several turns without a key whose inputs look equal. If they are for different items, which only "
     "an object, a closure or a graph's system prompt names, a deploy that reorders them gives an item the wrong turn. "
@@ -233,7 +236,7 @@ class LoopInput:
             if self._series.has_changed(self.count, topic):
                 with self._calling():
                     if turn and not self._is_explained and await self._has_outcome(turn):
-                        self._warn_of_other("other instructions, or another history or config")
+                        self._warn_of_other(_OTHER_TOOLS if topic.startswith(BOUND_VALUES) else _OTHER_BACKGROUND)
                     else:
                         self._series.renew(self._scope, self.count, only=topic)
 

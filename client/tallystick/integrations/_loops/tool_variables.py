@@ -1,4 +1,4 @@
-"""Notice that a replay has lost a tool's change to its own object or to a variable that it has captured.
+"""Notice that a tool's object or captured variables lack its change in a replay, or stand for another item.
 
 Other runs may share those, so a change counts as lost only if the data is exactly as it was before the tool.
 """
@@ -7,14 +7,19 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from tallystick._inspection.closures import captured
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.agent_context import data_digest
+from tallystick.integrations._loops.agent_context import data_digest, item_names
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
+
+BOUND_VALUES: Final = "bound to "
+"""The topics of `bound_values` begin like this."""
 
 _CHANGED: Final = "tallystick_changed_variables"
 _WARNING: Final = (
@@ -49,7 +54,7 @@ class ToolVariables:
     def _digests(self) -> dict[str, str]:
         values: dict[str, object] = {}
         for tool in self._tools:
-            place = getattr(tool, "__qualname__", type(tool).__qualname__)
+            place = _place_of(tool)
             for name, value in _variables(tool):
                 while values.setdefault(f"{place}:{name}", value) is not value:  # One factory has made several tools.
                     place += "+"
@@ -62,6 +67,22 @@ def check_skipped_tool(scope: Scope, tool: object, stored: Mapping[str, Any]) ->
     """Check the stored result of a tool call that a replay skips."""
     if _CHANGED in stored:
         ToolVariables(scope, [tool]).check_skipped(stored)
+
+
+def bound_values(scope: Scope, tools: Iterable[object]) -> dict[str, object]:
+    """Return, as topics of a turn's background, the names and ids that its tools have captured or have in `self`."""
+    found: dict[str, list[str]] = {}
+    for tool in tools:
+        with suppress(Exception):  # Another thread is changing an object, or a proxy refuses to be read.
+            for name, value in _variables(tool):
+                values = value if isinstance(tool, partial) and isinstance(value, list) else [value]
+                if names := [text for each in values for text in item_names(each, scope)]:
+                    found.setdefault(BOUND_VALUES + digest_of([_place_of(tool), name]), []).extend(names)
+    return {topic: sorted(names) for topic, names in found.items()}
+
+
+def _place_of(tool: object) -> str:
+    return getattr(tool, "__qualname__", type(tool).__qualname__)
 
 
 def _variables(tool: Any) -> Iterator[tuple[str, object]]:

@@ -40,7 +40,7 @@ from tallystick.integrations._loops.loop import (
 )
 from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
-from tallystick.integrations._loops.tool_variables import ToolVariables
+from tallystick.integrations._loops.tool_variables import ToolVariables, bound_values
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
@@ -280,7 +280,8 @@ async def run_graph(
         loop.check_order([thread.id, graph.get_name(), parts, outline(context), outline(own)])
         thread.warn_if_shared()
         turn = _Turn(scope, loop, graph, saver, options, config, context, thread, shape)
-        return await turn.run(input, background={"conversation": thread.id, "config": outline(own)})
+        background = {"conversation": thread.id, "config": outline(own), **turn.bound_values}
+        return await turn.run(input, background)
 
 
 class _Asked(TypedDict):
@@ -333,7 +334,8 @@ class _Turn:
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
         self._continuation = Continuation(self._graph, self._saver, scope.run.replay.notes)
-        self._context_at_start, self._variables = snapshot(context, scope), ToolVariables(scope, _code_of(graph))
+        self._context_at_start, code = snapshot(context, scope), _code_of(graph)
+        self._variables, self.bound_values = ToolVariables(scope, code), bound_values(scope, code)
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._next_turn: NextTurn | None = None

@@ -46,6 +46,7 @@ from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
+from tallystick.integrations._loops.tool_variables import bound_values
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.runs.current import CURRENT
@@ -95,6 +96,8 @@ class DurableCopies:
         self._held_text: list[str] = []
         self._last_output: list[Any] = []
         self._has_handled_error = False
+        self._functions: dict[tuple[str, str], object] = {}
+        """By the names of an agent and its tool, the function of that tool."""
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._hidden = HiddenResults(loop)
         self._agents: dict[int, Agent[Any]] = {}
@@ -316,7 +319,9 @@ class DurableCopies:
             return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
 
         instructions = args[0] if args else kwargs.get("system_instructions")  # A function may have made them.
-        background = {"instructions": instructions, "conversation": self.history_ids}
+        background: dict[str, object] = {"instructions": instructions, "conversation": self.history_ids}
+        if self.loop.scope and not self._replies:
+            background |= bound_values(self.loop.scope, self._functions.values())
         call = partial(self.loop.call, background=None if self._replies else background)
         if not self._replies:
             await self._keep_input_blocked()
@@ -358,6 +363,7 @@ class DurableCopies:
             return _copy(tool, on_approval_request=self._approve_hosted)
         if not isinstance(tool, FunctionTool):
             return tool
+        self._functions[agent.name, tool.name] = getattr(tool, "__wrapped__", None)
         # Unlike an interruption, a guardrail can wait for the person in the middle of a stream or of a subagent.
         approval: Any = agents.ToolInputGuardrail(partial(self._approve, tool), name="approval")
         guardrails: list[Any] = [

@@ -70,6 +70,7 @@ from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
+from tallystick.integrations._loops.tool_variables import bound_values
 from tallystick.integrations.pydantic_ai._checks import (
     has_hooks_around_model,
     has_model_hooks,
@@ -486,6 +487,9 @@ class _Step:
                 loop.check_order(details := _details(ctx, ctx.messages))
                 said, instructions, *_, conversation = details
                 background = {"instructions": instructions, "conversation": conversation, "history": said}
+                tools = (ctx.tool_manager and ctx.tool_manager.tools) or {}
+                functions = [_function_in(tool, name) for name, tool in tools.items()]
+                background |= bound_values(cast("Scope", CURRENT.get()), functions)
                 if loop.given and loop.scope and last_cut(loop.scope, ctx.conversation_id or ""):
                     loop.given.details_when_saved = partial(_details_when_saved, ctx)
                     del background["history"]  # It may have later turns of this run.
@@ -660,9 +664,13 @@ def _timeout_s(params: object) -> float | None:
 
 
 def _function_of(params: Any) -> object:
+    return _function_in(getattr(params, "tool", None), params.name)
+
+
+def _function_in(listed: object, name: str) -> object:
     """Return the function of a tool in a `FunctionToolset`, and None for other tools."""
-    toolset = getattr(getattr(params, "tool", None), "toolset", None)
-    tool = toolset.tools.get(params.name) if isinstance(toolset, FunctionToolset) else None
+    toolset = getattr(listed, "toolset", None)
+    tool = toolset.tools.get(name) if isinstance(toolset, FunctionToolset) else None
     return tool and tool.function
 
 
