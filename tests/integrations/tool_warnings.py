@@ -75,13 +75,13 @@ async def check_hold_for_shop(client, workflow, kind):
 
 
 class Account:
-    def __init__(self, customer_id, calls):
-        self.customer_id, self.calls = customer_id, calls
+    def __init__(self, customer_id, other):
+        self.customer_id, self.other = customer_id, other
 
     async def refund(self) -> None: ...
 
 
-KINDS_OF_BINDINGS = ["closure", "method", "captured object", "counter"]
+KINDS_OF_BINDINGS = ["closure", "method", "captured object", "nested object", "counter"]
 
 
 def check_warning_for_other_item(kind, call):
@@ -89,7 +89,8 @@ def check_warning_for_other_item(kind, call):
     numbers = itertools.count()
 
     def refunding(number):
-        account = Account(7, number) if kind == "counter" else Account(number, 0)
+        nested = {"counter": Account(7, number), "nested object": Account(7, Account(number, 0))}
+        account = nested.get(kind, Account(number, 0))
 
         async def of_number() -> int:
             return number

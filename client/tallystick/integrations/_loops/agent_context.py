@@ -35,6 +35,8 @@ _WARNING: Final = (
     "the agent's context or dependencies have changed during {}. A replay skips what has finished, so that change is "
     "gone after an approval or a restart. Return the data, or write it to the state"
 )
+_NAMED_VALUES: Final = 200
+"""`item_names` looks at this many attributes, from the top down."""
 _LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 
 
@@ -64,19 +66,19 @@ def snapshot(context: object, scope: Scope | None = None) -> Snapshot:
 
 
 def item_names(value: object, scope: Scope) -> list[str]:
-    """Return a plain value, or the texts and ids in one of the program's objects. Other numbers may be counters."""
+    """Return a plain value, or the texts and ids in the program's nested objects. Other numbers may be counters."""
     if isinstance(value, bool):
         return []
     if isinstance(value, SCALARS):
         return [str(value)]
     package = execution.package if (execution := execution_of(scope)) else ""
-    if is_handle(value) or _is_of_library(type(value).__module__, package):
-        return []
-    return [
-        str(each)
-        for name, each in _attributes(value, with_private=False)
-        if isinstance(each, str | UUID) or (isinstance(each, int) and name.rpartition("_")[2] == "id")
-    ]
+    values, found = [("", value)], []
+    for name, each in values:
+        if isinstance(each, str | UUID) or (isinstance(each, int) and name.rpartition("_")[2] == "id"):
+            found.append(str(each))
+        elif not (is_handle(each) or _is_of_library(type(each).__module__, package)):
+            values += islice(_attributes(each, with_private=False), _NAMED_VALUES - len(values))
+    return found
 
 
 def data_digest(value: object, scope: Scope) -> str:
