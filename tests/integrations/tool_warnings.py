@@ -30,7 +30,7 @@ class Shop:
         self._seen.append(30)
 
 
-KINDS_OF_SHOPS = ["method", "shared", "list", "object", "number", "cache"]
+KINDS_OF_SHOPS = ["method", "shared", "list", "object", "number", "helper", "cache"]
 
 
 def adding(kind, shared):
@@ -47,7 +47,10 @@ def adding(kind, shared):
         nonlocal total
         total += 30
 
-    closures = {"list": add_to_list, "object": add_to_object, "number": add_to_number}
+    async def add_by_helper() -> None:
+        await add_to_list()
+
+    closures = {"list": add_to_list, "object": add_to_object, "number": add_to_number, "helper": add_by_helper}
     return {"method": shop.add, "shared": shared.add, "cache": shop.look, **closures}[kind]
 
 
@@ -81,7 +84,7 @@ class Account:
     async def refund(self) -> None: ...
 
 
-KINDS_OF_BINDINGS = ["closure", "method", "captured object", "nested object", "counter"]
+KINDS_OF_BINDINGS = ["closure", "method", "captured object", "nested object", "dict", "counter"]
 
 
 def check_warning_for_other_item(kind, call):
@@ -89,8 +92,8 @@ def check_warning_for_other_item(kind, call):
     numbers = itertools.count()
 
     def refunding(number):
-        nested = {"counter": Account(7, number), "nested object": Account(7, Account(number, 0))}
-        account = nested.get(kind, Account(number, 0))
+        others = {"counter": number, "nested object": Account(number, 0), "dict": {"order_id": number}}
+        account = Account(7, others[kind]) if kind in others else Account(number, 0)
 
         async def of_number() -> int:
             return number
@@ -101,7 +104,37 @@ def check_warning_for_other_item(kind, call):
         return {"closure": of_number, "captured object": of_account}.get(kind, account.refund)
 
     execute(lambda agent: call(agent, refunding(next(numbers))))
-    assert ["captured variables" in each for each in PROGRAM["warnings"]] == [True] * (kind != "counter")
+    assert ["objects or closures" in each for each in PROGRAM["warnings"]] == [True] * (kind != "counter")
+
+
+class Desk:
+    def __init__(self, customer):
+        self._customer = {"name": customer}
+
+    async def refund(self) -> None:
+        world.bank[len(world.bank)] = self._customer["name"]
+
+
+def check_hold_for_hidden_items(call, customers):
+    """`call(agent, tool)` makes a turn without a key. Only a private attribute of the tool names its customer."""
+
+    async def body(agent):
+        for each in customers:
+            await call(agent, Desk(each).refund)
+
+    async def scenario(_cluster, client):
+        async with client.worker(replayed):
+            run = await client.agent("ann").start(replayed)
+            if len({*customers}) > 1:
+                assert "Give each turn a key" in (await is_held(run)).detail
+                assert [*world.bank.values()] == customers[:1]
+                await run.resolve("repeat")
+            await run.result(timeout_s=600)
+        assert not (await run.info()).warnings
+
+    PROGRAM["body"] = body
+    simulate(scenario)
+    assert [*world.bank.values()] == customers
 
 
 class ToolWarnings:
@@ -205,6 +238,11 @@ class ToolWarnings:
     @pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
     def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(self, kind):
         check_warning_for_other_item(kind, lambda _agent, refund: self.call(refund))
+
+    @pytest.mark.long(keep=1)
+    @pytest.mark.parametrize("customers", [["ann", "bob", "cy"], ["ann", "ann"]])
+    def test_a_strict_run_is_held_if_only_the_tools_distinguish_its_turns(self, customers):
+        check_hold_for_hidden_items(lambda _agent, refund: self.call(refund), customers)
 
     def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
         execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))

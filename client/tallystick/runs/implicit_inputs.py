@@ -13,6 +13,7 @@ from typing import Any, Final
 from tallystick._inspection.closures import captured
 from tallystick._model.digests import digest_of
 from tallystick._model.outline import SCALARS, outline
+from tallystick.runs.own_objects import names_in
 from tallystick.runs.pitfalls import attribute_names, warn_once
 
 _WATCHED_VALUES: Final = 200
@@ -24,15 +25,22 @@ _COMPARED_CHARS: Final = 1000
 def owner_digest(owner: object, function: Any) -> str:
     """Return a digest of the names and ids among these inputs, or "" if there are none.
 
-    Containers and private fields are left out, since they are mostly caches.
+    Private fields and all but the ids in dicts are left out, since they are mostly caches.
     """
     values = captured(inspect.unwrap(function))
     if owner is not None:
         values |= {f"self.{name}": getattr(owner, name, None) for name in attribute_names(owner) if name[0] != "_"}
-    with suppress(ValueError):  # An integer can be too long to be written out.
-        if texts := {name: str(value) for name, value in values.items() if isinstance(value, SCALARS)}:
+    package = (getattr(function, "__module__", None) or "").partition(".")[0]
+    with suppress(Exception):  # An integer can be too long to be written out, and a proxy may refuse to be read.
+        if texts := {name: text for name, value in values.items() if (text := _text_of(value, package)) is not None}:
             return digest_of({name: [len(text), ascii(text[:_COMPARED_CHARS])] for name, text in texts.items()})
     return ""
+
+
+def _text_of(value: object, package: str) -> str | None:
+    if isinstance(value, SCALARS):
+        return str(value)
+    return "\n".join(each[:_COMPARED_CHARS] for each in names_in(value, package)) or None
 
 
 class CapturedVariables:

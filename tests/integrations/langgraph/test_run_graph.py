@@ -30,6 +30,7 @@ from tests.integrations.tool_warnings import (
     KINDS_OF_SHOPS,
     Shop,
     adding,
+    check_hold_for_hidden_items,
     check_hold_for_shop,
     check_warning_for_other_item,
 )
@@ -498,16 +499,23 @@ def test_a_strict_run_is_held_if_a_tool_has_changed_its_own_data(kind):
     simulate(lambda _cluster, client: check_hold_for_shop(client, shop, kind))
 
 
+async def call_refund(agent, refund):
+    tools = ToolNode([tool("refund", description="Refund.")(refund)])
+    graph = StateGraph(MessagesState).add_node("t", tools).add_edge(START, "t").compile()
+    reply = AIMessage("", tool_calls=[{"name": "refund", "args": {}, "id": "1"}])
+    await run_graph(agent, graph, {"messages": [reply]})
+
+
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
 def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(kind):
-    async def call(agent, refund):
-        tools = ToolNode([tool("refund", description="Refund.")(refund)])
-        graph = StateGraph(MessagesState).add_node("t", tools).add_edge(START, "t").compile()
-        reply = AIMessage("", id="1", tool_calls=[{"name": "refund", "args": {}, "id": "1"}])
-        await run_graph(agent, graph, {"messages": [reply]})
+    check_warning_for_other_item(kind, call_refund)
 
-    check_warning_for_other_item(kind, call)
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("customers", [["ann", "bob", "cy"], ["ann", "ann"]])
+def test_a_strict_run_is_held_if_only_the_tools_distinguish_its_turns(customers):
+    check_hold_for_hidden_items(call_refund, customers)
 
 
 def test_a_node_that_changes_a_captured_variable_gets_a_warning(caplog):

@@ -33,6 +33,15 @@ class Account:
         happened.append(self.name)
 
 
+class Tenant:
+    def __init__(self, name):
+        self.settings = Box(Box(name))
+
+    @tallystick.step
+    async def pay(self, *, effect_key):
+        happened.append(self.settings.content.content)
+
+
 def payer(name):
     @tallystick.step
     async def pay(*, effect_key):
@@ -44,12 +53,12 @@ def payer(name):
 @tallystick.workflow(strict=True)
 async def pays(agent, how, later):
     for name in "b" if prompt() == "old prompt" else later:
-        await (Account(name).pay if how == "method" else payer(name))()
+        await {"method": Account(name).pay, "nested": Tenant(name).pay, "closure": payer(name)}[how]()
     await agent.receive()
 
 
 @pytest.mark.long(keep=3)
-@pytest.mark.parametrize("how", ["method", "closure"])
+@pytest.mark.parametrize("how", ["method", "nested", "closure"])
 @pytest.mark.parametrize(("later", "paid"), [("ab", ["b"]), ("a", ["b"]), ("ba", ["b", "a"])])
 @simulated()
 async def test_a_deploy_does_not_silently_give_one_object_the_call_of_another(

@@ -5,19 +5,12 @@ They may contain secrets and connections, so only digests of them are stored, an
 
 from __future__ import annotations
 
-import site
-import sys
-import sysconfig
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, cast
-from uuid import UUID
-
-from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -25,6 +18,7 @@ from tallystick._model.outline import OUTLINED_VALUES, SCALARS, is_handle, is_re
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
+from tallystick.runs.own_objects import attributes, is_of_library
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.scope import Scope, outside_runs
@@ -35,9 +29,6 @@ _WARNING: Final = (
     "the agent's context or dependencies have changed during {}. A replay skips what has finished, so that change is "
     "gone after an approval or a restart. Return the data, or write it to the state"
 )
-_NAMED_VALUES: Final = 200
-"""`item_names` looks at this many attributes, from the top down."""
-_LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 
 
 class Snapshot(NamedTuple):
@@ -46,8 +37,7 @@ class Snapshot(NamedTuple):
     Attributes:
         data: covers the public attributes of the context, and of the dataclasses and models in it.
         whole: also covers their private ones, and those of other objects, which are often caches or clients. Of a
-            library's objects, it covers only the public ones, and only outside other objects. The workflow's own
-            package counts as no library, even if it is installed.
+            library's objects, it covers only the public ones, and only outside other objects.
     """
 
     data: str
@@ -58,36 +48,25 @@ def snapshot(context: object, scope: Scope | None = None) -> Snapshot:
     """Return the digests of a context as it is now, for the code in a scope."""
     if context is None:
         return Snapshot("", "")
-    package = execution.package if scope and (execution := execution_of(scope)) else ""
+    package = package_of(scope) if scope else ""
     try:
         return Snapshot(_digest(context, package, is_whole=False), _digest(context, package, is_whole=True))
     except Exception:  # noqa: BLE001 - another thread is changing it, or a proxy in it refuses to be read
         return Snapshot("", "")
 
 
-def item_names(value: object, scope: Scope) -> list[str]:
-    """Return a plain value, or the texts and ids in the program's nested objects. Other numbers may be counters."""
-    if isinstance(value, bool):
-        return []
-    if isinstance(value, SCALARS):
-        return [str(value)]
-    package = execution.package if (execution := execution_of(scope)) else ""
-    values, found = [("", value)], []
-    for name, each in values:
-        if isinstance(each, str | UUID) or (isinstance(each, int) and name.rpartition("_")[2] == "id"):
-            found.append(str(each))
-        elif not (is_handle(each) or _is_of_library(type(each).__module__, package)):
-            values += islice(_attributes(each, with_private=False), _NAMED_VALUES - len(values))
-    return found
+def package_of(scope: Scope) -> str:
+    """Return the package of a scope's workflow, which counts as no library even if it is installed."""
+    return execution.package if (execution := execution_of(scope)) else ""
 
 
-def data_digest(value: object, scope: Scope) -> str:
-    """Return `Snapshot.data` for plain data or one of the program's own objects, and "" for anything else."""
-    package = execution.package if (execution := execution_of(scope)) else ""
+def data_digest(value: object, scope: Scope, *, is_whole: bool = False) -> str:
+    """Return a digest of `Snapshot` for plain data or one of the program's own objects, and "" for anything else."""
+    package = package_of(scope)
     is_plain = value is None or isinstance(value, (*SCALARS, dict, list, tuple, set, deque, SimpleNamespace))
-    if is_plain or not _is_of_library(type(value).__module__, package):
+    if is_plain or not is_of_library(value, package):
         with suppress(Exception):  # Another thread is changing it, or a proxy in it refuses to be read.
-            return _digest(value, package, is_whole=False)
+            return _digest(value, package, is_whole=is_whole)
     return ""
 
 
@@ -150,28 +129,11 @@ def _digest(context: object, own_package: str, *, is_whole: bool) -> str:
         elif is_handle(value):
             continue
         elif is_record(value) or value is context:
-            parts = _attributes(value, with_private=is_whole)
+            parts = attributes(value, with_private=is_whole)
         elif is_whole:
-            is_own = not _is_of_library(type(value).__module__, own_package)
+            is_own = not is_of_library(value, own_package)
             if is_object := is_own or objects_left > 0:
-                parts = _attributes(value, with_private=is_own)
+                parts = attributes(value, with_private=is_own)
         inner = islice(parts, OUTLINED_VALUES - len(values))
         values += [(f"{path}/{name}", each, objects_left - is_object) for name, each in inner]
     return digest_of(repr(found))
-
-
-def _attributes(value: object, *, with_private: bool) -> Iterator[tuple[str, object]]:
-    kind = type(value)
-    slots = [name for each in kind.__mro__ for name in vars(each).get("__slots__", ()) if not name.startswith("__")]
-    private = kind.__private_attributes__ if issubclass(kind, BaseModel) else ()
-    own = dict(getattr(value, "__dict__", {}))
-    for name in (*own, *slots, *private):
-        if (with_private or not name.startswith("_")) and not isinstance(getattr(kind, name, None), cached_property):
-            yield name, own[name] if name in own else getattr(value, name, None)
-
-
-def _is_of_library(module: str, own_package: str) -> bool:
-    if module.partition(".")[0] == own_package:
-        return False
-    path = getattr(sys.modules.get(module), "__file__", None)
-    return path.startswith(_LIBRARIES) if path else module != "__main__"

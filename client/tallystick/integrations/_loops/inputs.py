@@ -2,7 +2,8 @@
 
 A turn without a key is found by its count, so another prompt may be that of another item. A strict run is held for it.
 Other instructions, another history or other names in its tools only give it a warning, since they may be harmless.
-The digests don't cover all that is inside closures and objects, so turns whose inputs look equal are logged.
+The digests don't cover all that is inside closures and objects. So turns whose inputs look equal are logged, and a
+strict run is held if their tools or contexts have other data.
 
 A turn with a key may get any input, and every turn may get other instructions. But if these change after a new or
 changed call, that call may have chosen another order or customer, so the run is held too. A call in a child task or a
@@ -25,7 +26,7 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
@@ -33,9 +34,10 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.call_names import place_digest
 from tallystick.integrations._loops.changes import may_have_handled_error, unasked_steps
+from tallystick.integrations._loops.hidden_items import names_by_topic
 from tallystick.integrations._loops.moves import Displaced, Inputs, Moves
 from tallystick.integrations._loops.series import Series
-from tallystick.integrations._loops.tool_variables import BOUND_VALUES
+from tallystick.integrations._loops.tool_variables import variables_of
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import repeat_key
 from tallystick.runs.changes.divergence import Decision
@@ -59,8 +61,11 @@ _REPAIRED: Final = "in a turn that had failed"
 _ONE_KEEP: Final = ". If you have only reworded its prompts, one `keep` covers its later stored turns too"
 _SHARES_KEY: Final = "and its turns with that key have changed places"
 _ONLY_IF_INSERTED: Final = ". That is right for an inserted turn. If you have removed or swapped turns, undo the deploy"
-_OTHER_BACKGROUND: Final = "other instructions, or another history or config"
-_OTHER_TOOLS: Final = "tools or nodes with other values in their objects or captured variables"
+_HIDDEN_ITEM: Final = (
+    "it gives agent {!r} the same input as in an earlier turn, and only the data in its tools or its context differs. "
+    "If a deploy changed the order of such turns, one item would get the replies and approvals of another. Give each "
+    "turn a key that names its item, and rename the workflow if it has open runs"
+)
 _LOOKS_EQUAL: Final = (
     "agent {!r} has several turns without a key whose inputs look equal. If they are for different items, which only "
     "an object, a closure or a graph's system prompt names, a deploy that reorders them gives an item the wrong turn. "
@@ -71,6 +76,18 @@ _REWORDED: Final = (
     "and tool calls. A new wording is harmless. If the prompt has other data, or the key is only a position in a list, "
     "check what the run has done with that turn"
 )
+
+
+class Background(NamedTuple):
+    """What a turn has beside its prompt.
+
+    Attributes:
+        topics: by their stored names, values such as its instructions and its history.
+        tools: the functions or objects of its tools, and of a graph's nodes.
+    """
+
+    topics: Mapping[str, object]
+    tools: Iterable[object]
 
 
 @dataclass(slots=True)
@@ -115,6 +132,7 @@ class LoopInput:
         digests: that of its prompt and context together, and that of its prompt alone.
         check_order: gets a count, a topic and its details, and refuses them if they were stored for another turn.
         series: has the inputs of its agent's turns, unless it has a key.
+        context: what its tools get, such as dependencies.
 
     Attributes:
         id: that of the loop. The count in this list can change until the loop's first call.
@@ -133,10 +151,11 @@ class LoopInput:
         digests: tuple[str, str],
         check_order: Callable[[int, str, object], None],
         series: Series | None,
+        context: object,
     ) -> None:
         kind, key, self._position = place
         self._scope, self._replay, self._name, self._tasks = scope, scope.run.replay, name, tasks
-        self._moves, self._check_order = Moves(scope, kind, key), check_order
+        self._moves, self._check_order, self._context = Moves(scope, kind, key), check_order, context
         self.id: Final[list[JSON]] = [kind, key, self._moves.count_at(self._position)]
         self.digest = self._prompt = digests[0]
         self._text, self._series, self._first_name = digests[1], series, ""
@@ -226,19 +245,36 @@ class LoopInput:
                     warn_once(_LOOKS_EQUAL.format(self._name))
             self._is_checked = True
 
-    async def check_background(self, label: str, place: JSON, background: Mapping[str, object]) -> None:
-        """Warn if a turn without a key gets this call's stored outcome for other instructions or another history."""
-        if not self._series or is_dry_run():
+    async def check_background(self, label: str, place: JSON, background: Background) -> None:
+        """Check what a turn without a key has beside its prompt, before the call that first uses it."""
+        if not self._series:
             return
-        turn = self._replay.stored.get(self._name_at(label, place, self.count))
-        for topic, value in background.items():
-            self._series.add_unordered(self._scope, self.count, topic, digest_of(repr(value)))
-            if self._series.has_changed(self.count, topic):
+        series, turn = self._series, self._replay.stored.get(self._name_at(label, place, self.count))
+        if not is_dry_run():  # Most deploys change instructions, so a check doesn't report that.
+            await self._compare(series, turn, background.topics, "other instructions, or another history or config")
+        names = names_by_topic(self._scope, variables := variables_of(background.tools))
+        await self._compare(series, turn, names, "tools or nodes with other values in their objects or closures")
+        if series.hidden_items.has_other_item(self._scope, self.digest, {**variables, "": self._context}):
+            await self._ask_for_keys(label)
+
+    async def _compare(self, series: Series, turn: StoredCall | None, topics: Mapping[str, object], what: str) -> None:
+        """Warn if the turn gets the stored outcome of a call for other values of these topics."""
+        for topic, value in topics.items():
+            series.add_unordered(self._scope, self.count, topic, digest_of(repr(value)))
+            if series.has_changed(self.count, topic):
                 with self._calling():
                     if turn and not self._is_explained and await self._has_outcome(turn):
-                        self._warn_of_other(_OTHER_TOOLS if topic.startswith(BOUND_VALUES) else _OTHER_BACKGROUND)
+                        self._warn_of_other(what)
                     else:
-                        self._series.renew(self._scope, self.count, only=topic)
+                        series.renew(self._scope, self.count, only=topic)
+
+    async def _ask_for_keys(self, label: str) -> None:
+        """One decision covers all turns of the agent in this scope."""
+        call, problem = Call(self._scope.caller(), label, ""), _HIDDEN_ITEM.format(self._name)
+        key = digest_of(["hidden item", self._scope.id, self.id[0]])
+        with self._calling():
+            if self._cancel or not await self._replay.divergence.confirm(call, key, problem, "Cancel this run"):
+                self._replay.notes.warn(f"a run has turns that a replay could mix up: {problem}")
 
     def _warn_of_other(self, what: str) -> None:
         self._replay.notes.warn(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -37,7 +37,7 @@ from tallystick.integrations._loops.ends import (
     is_cut_for_good,
 )
 from tallystick.integrations._loops.errors import is_outage
-from tallystick.integrations._loops.inputs import LoopInput
+from tallystick.integrations._loops.inputs import Background, LoopInput
 from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
 from tallystick.integrations._loops.missed_turns import MissedTurns
 from tallystick.integrations._loops.moved_keys import has_taken_key
@@ -169,7 +169,7 @@ class Loop:
         only_asks: bool = False,
         is_blocking: bool = False,
         on_outcome: Callable[[Any], None] | None = None,
-        background: Mapping[str, object] | None = None,
+        background: Background | None = None,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
@@ -183,7 +183,7 @@ class Loop:
             only_asks: `body` asks a question for the framework, and does nothing else.
             is_blocking: the tool is a plain function, which may finish after the run's cancel.
             on_outcome: gets the result whenever it becomes known, even if a cancel then keeps it from the caller.
-            background: by stored topics, the turn's instructions and history, at the first call that uses them.
+            background: the turn's instructions, history and tools, at the first call that uses them.
         """
         outer, cut = _scope(), asyncio.Event()
         if self.given and not self._labels:
@@ -705,7 +705,7 @@ def open_loop(
     input_digest = digest_of([repr(prompt), outlined := repr(outline(context))])
     tasks = [task or asyncio.current_task(), *(each.caller for each in contestants), scope.run.main_task]
     digests = input_digest, digest_of(repr(prompt))
-    given = LoopInput(scope, name, (kind, key, position), tasks, digests, check_order, series)
+    given = LoopInput(scope, name, (kind, key, position), tasks, digests, check_order, series, context)
     own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
     is_subagent = any(each.scope in scope.chain for each in around)

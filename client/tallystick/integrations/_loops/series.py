@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import count as count_from
-from typing import Any
+from typing import Any, Final
 from weakref import ref
 
 from tallystick._model.digests import digest_of
+from tallystick.integrations._loops.hidden_items import HiddenItems
 from tallystick.integrations._loops.moves import Moves
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.races.contestants import Contestant
@@ -27,6 +28,7 @@ class Series:
     def __init__(self, scope: Scope, name: str) -> None:
         self._name = name
         self.is_reworded = False
+        self.hidden_items: Final = HiddenItems()
         self._other_inputs: dict[int, dict[str, str]] = defaultdict(dict)
         self._tasks: dict[str, ref[object]] = {}
         self._moves = Moves(scope, name, "")

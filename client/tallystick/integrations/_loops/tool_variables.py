@@ -1,4 +1,4 @@
-"""Notice that a tool's object or captured variables lack its change in a replay, or stand for another item.
+"""Notice that a replay has lost a tool's change to its own object or to a variable that it has captured.
 
 Other runs may share those, so a change counts as lost only if the data is exactly as it was before the tool.
 """
@@ -7,20 +7,18 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from tallystick._inspection.closures import captured
-from tallystick._model.digests import digest_of
+from tallystick._inspection.closures import captured, file_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.agent_context import data_digest, item_names
+from tallystick._util.library_files import is_of_library
+from tallystick.integrations._loops.agent_context import data_digest
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
 
-BOUND_VALUES: Final = "bound to "
-"""The topics of `bound_values` begin like this."""
-
+_HELPERS: Final = 20
+"""The variables of a tool include those of this many functions that it has captured."""
 _CHANGED: Final = "tallystick_changed_variables"
 _WARNING: Final = (
     "{} has changed during {}. A replay skips what has finished, so that change is gone after an approval or a "
@@ -52,12 +50,7 @@ class ToolVariables:
                 run.replay.lost_changes.add_variable(_name_in(key), change["during"])
 
     def _digests(self) -> dict[str, str]:
-        values: dict[str, object] = {}
-        for tool in self._tools:
-            place = _place_of(tool)
-            for name, value in _variables(tool):
-                while values.setdefault(f"{place}:{name}", value) is not value:  # One factory has made several tools.
-                    place += "+"
+        values = variables_of(self._tools)
         distinct = {id(each): each for each in values.values()}
         digests = {key: data_digest(each, self._scope) for key, each in distinct.items()}
         return {key: digests[id(each)] for key, each in values.items()}
@@ -69,32 +62,33 @@ def check_skipped_tool(scope: Scope, tool: object, stored: Mapping[str, Any]) ->
         ToolVariables(scope, [tool]).check_skipped(stored)
 
 
-def bound_values(scope: Scope, tools: Iterable[object]) -> dict[str, object]:
-    """Return, as topics of a turn's background, the names and ids that its tools have captured or have in `self`."""
-    found: dict[str, list[str]] = {}
+def variables_of(tools: Iterable[object]) -> dict[str, object]:
+    """Return the objects and captured variables of tools, by keys that have the tool and a description."""
+    values: dict[str, object] = {}
     for tool in tools:
-        with suppress(Exception):  # Another thread is changing an object, or a proxy refuses to be read.
-            for name, value in _variables(tool):
-                values = value if isinstance(tool, partial) and isinstance(value, list) else [value]
-                if names := [text for each in values for text in item_names(each, scope)]:
-                    found.setdefault(BOUND_VALUES + digest_of([_place_of(tool), name]), []).extend(names)
-    return {topic: sorted(names) for topic, names in found.items()}
-
-
-def _place_of(tool: object) -> str:
-    return getattr(tool, "__qualname__", type(tool).__qualname__)
+        place = getattr(tool, "__qualname__", type(tool).__qualname__)
+        for name, value in _variables(tool):
+            while values.setdefault(f"{place}:{name}", value) is not value:  # One factory has made several tools.
+                place += "+"
+    return values
 
 
 def _variables(tool: Any) -> Iterator[tuple[str, object]]:
     if isinstance(tool, partial):
-        yield "the data in a partial", [*tool.args, *tool.keywords.values()]
+        yield from (("the data in a partial", each) for each in (*tool.args, *tool.keywords.values()))
         tool = tool.func
     owner = getattr(tool, "__self__", None) if inspect.isroutine(tool) else tool
     if owner is not None and not isinstance(owner, type):
         yield f"the {type(owner).__name__} object", owner
-    for name, value in captured(inspect.unwrap(tool)).items() if inspect.isroutine(tool) else ():
-        if not name.startswith("_"):  # That marks a cache.
+    functions = [inspect.unwrap(tool)] if inspect.isroutine(tool) else []
+    for function in functions:
+        for name, value in captured(function).items():
+            if name.startswith("_"):  # That marks a cache.
+                continue
             yield f"the captured variable {name}", value
+            is_helper = inspect.isfunction(value) and not is_of_library(file_of(value := inspect.unwrap(value)))
+            if is_helper and value not in functions and len(functions) <= _HELPERS:
+                functions.append(value)
 
 
 def _name_in(key: str) -> str:

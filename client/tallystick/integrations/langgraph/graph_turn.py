@@ -33,6 +33,7 @@ from tallystick.integrations._loops.agent_context import check_skipped, find_cha
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import is_outage
+from tallystick.integrations._loops.inputs import Background
 from tallystick.integrations._loops.loop import (
     Loop,
     open_loop,
@@ -40,7 +41,7 @@ from tallystick.integrations._loops.loop import (
 )
 from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
-from tallystick.integrations._loops.tool_variables import ToolVariables, bound_values
+from tallystick.integrations._loops.tool_variables import ToolVariables
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
@@ -280,8 +281,8 @@ async def run_graph(
         loop.check_order([thread.id, graph.get_name(), parts, outline(context), outline(own)])
         thread.warn_if_shared()
         turn = _Turn(scope, loop, graph, saver, options, config, context, thread, shape)
-        background = {"conversation": thread.id, "config": outline(own), **turn.bound_values}
-        return await turn.run(input, background)
+        topics = {"conversation": thread.id, "config": outline(own)}
+        return await turn.run(input, Background(topics, turn.code))
 
 
 class _Asked(TypedDict):
@@ -334,8 +335,8 @@ class _Turn:
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
         self._continuation = Continuation(self._graph, self._saver, scope.run.replay.notes)
-        self._context_at_start, code = snapshot(context, scope), _code_of(graph)
-        self._variables, self.bound_values = ToolVariables(scope, code), bound_values(scope, code)
+        self.code: Final = _code_of(graph)
+        self._context_at_start, self._variables = snapshot(context, scope), ToolVariables(scope, self.code)
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._next_turn: NextTurn | None = None
@@ -374,7 +375,7 @@ class _Turn:
         home = [self._scope.identity, self._loop.id]
         return [*await self._thread.begin(self._saver, given, home), self._graph.get_name(), self._shape, home]
 
-    async def run(self, given: object, background: Mapping[str, object]) -> Any:
+    async def run(self, given: object, background: Background) -> Any:
         await self._loop.find_turn("graph.begin", 0)
         identity = GraphIdentity(self._scope, self._loop, self._graph.get_name(), self._shape)
         if stored := await identity.stored_begin():  # Once this graph has asked for that step, no later one could.

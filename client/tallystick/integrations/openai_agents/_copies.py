@@ -39,6 +39,7 @@ from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_st
 from tallystick.integrations._loops.errors import refusal_in, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
 from tallystick.integrations._loops.hidden_results import HiddenResults
+from tallystick.integrations._loops.inputs import Background
 from tallystick.integrations._loops.loop import NO_RESULT, REFUSED, UNRELEASED, Loop
 from tallystick.integrations._loops.made_defaults import check_defaults, with_first_defaults
 from tallystick.integrations._loops.options import LoopOptions
@@ -46,7 +47,6 @@ from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
-from tallystick.integrations._loops.tool_variables import bound_values
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.runs.current import CURRENT
@@ -319,9 +319,8 @@ class DurableCopies:
             return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
 
         instructions = args[0] if args else kwargs.get("system_instructions")  # A function may have made them.
-        background: dict[str, object] = {"instructions": instructions, "conversation": self.history_ids}
-        if self.loop.scope and not self._replies:
-            background |= bound_values(self.loop.scope, self._functions.values())
+        topics = {"instructions": instructions, "conversation": self.history_ids}
+        background = Background(topics, self._functions.values())
         call = partial(self.loop.call, background=None if self._replies else background)
         if not self._replies:
             await self._keep_input_blocked()

@@ -62,6 +62,7 @@ from tallystick.integrations._loops.cut_calls import has_model_budget
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
+from tallystick.integrations._loops.inputs import Background
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
 from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
 from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
@@ -70,7 +71,6 @@ from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
-from tallystick.integrations._loops.tool_variables import bound_values
 from tallystick.integrations.pydantic_ai._checks import (
     has_hooks_around_model,
     has_model_hooks,
@@ -486,13 +486,12 @@ class _Step:
             if ctx.run_step == 1:
                 loop.check_order(details := _details(ctx, ctx.messages))
                 said, instructions, *_, conversation = details
-                background = {"instructions": instructions, "conversation": conversation, "history": said}
-                tools = (ctx.tool_manager and ctx.tool_manager.tools) or {}
-                functions = [_function_in(tool, name) for name, tool in tools.items()]
-                background |= bound_values(cast("Scope", CURRENT.get()), functions)
+                topics = {"instructions": instructions, "conversation": conversation, "history": said}
                 if loop.given and loop.scope and last_cut(loop.scope, ctx.conversation_id or ""):
                     loop.given.details_when_saved = partial(_details_when_saved, ctx)
-                    del background["history"]  # It may have later turns of this run.
+                    del topics["history"]  # It may have later turns of this run.
+                tools = (ctx.tool_manager and ctx.tool_manager.tools) or {}
+                background = Background(topics, [_function_in(tool, name) for name, tool in tools.items()])
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
                 await loop.withdraw_text(only_last=True)
         else:
