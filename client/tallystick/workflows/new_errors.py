@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._util.library_files import is_of_library
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.identity import LIMIT, WAITS
@@ -83,7 +84,9 @@ def stored_traceback(error: BaseException, stored_path: Callable[[str], str]) ->
 
 def described(error: BaseException, *, explains: bool = False) -> str:
     """Return an error's class and place. `explains` adds the text of an `Invalid`; other texts may have secrets."""
-    place = "".join(f" at {each.filename}:{each.lineno}" for each in own_frames(error)[-1:])
+    frames = own_frames(error)
+    frames = [each for each in frames if not is_of_library(each.filename)] or frames
+    place = "".join(f" at {each.filename}:{each.lineno}" for each in frames[-1:])
     why = f" ({error.message})" if explains and isinstance(error, Invalid) else ""
     return type(error).__name__ + place + why
 

@@ -1,0 +1,11 @@
+import json
+
+import pytest
+
+from tallystick.workflows.new_errors import described
+
+
+def test_a_check_names_the_line_of_the_program_rather_than_that_of_a_library():
+    with pytest.raises(json.JSONDecodeError) as raised:
+        json.loads("{")
+    assert described(raised.value) == f"JSONDecodeError at {__file__}:{raised.tb.tb_lineno}"
