@@ -22,7 +22,7 @@ from tallystick.integrations._connection import Connected, Connection, Store, Wo
 from tallystick.integrations._values import pack, redacted_for_run, unpack
 from tallystick.integrations._versions import requires
 
-with requires("strands", {"strands-agents": ("1.60.0", "1.72.0")}):
+with requires("strands", {"strands-agents": ("1.60.0", "1.73.0")}):
     from strands.storage.search import KeywordSearchStrategy, SearchStrategy
 
     # Strands has no public form of its rules for keys, or of the mark by which it knows a view with a prefix.

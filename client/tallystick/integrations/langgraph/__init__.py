@@ -8,7 +8,7 @@ The other modules are the parts of the checkpointer.
 
 from tallystick.integrations._versions import requires
 
-with requires("langgraph", {"langgraph": ("1.2.0", "1.3.7"), "langgraph-checkpoint": ("4.1.0", "4.4.2")}):
+with requires("langgraph", {"langgraph": ("1.2.0", "1.3.7"), "langgraph-checkpoint": ("4.1.0", "4.4.3")}):
     from tallystick.integrations.langgraph.copying import (
         ItemsCopied,
         ThreadCopied,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tallystick.integrations._versions import is_at_least, requires
 
-with requires("pydantic-ai", {"pydantic-ai-slim": ("2.77.0", "2.85.0")}):
+with requires("pydantic-ai", {"pydantic-ai-slim": ("2.77.0", "2.86.0")}):
     from tallystick.integrations.pydantic_ai._store import TallystickConversationStore
 
 __all__ = ["TallystickConversationStore"]
@@ -22,7 +22,7 @@ else:
         if name != "TallystickDurability":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         try:
-            with requires("pydantic-ai", {"pydantic-ai-slim": ("2.82.0", "2.85.0")}):
+            with requires("pydantic-ai", {"pydantic-ai-slim": ("2.82.0", "2.86.0")}):
                 from tallystick.integrations.pydantic_ai._durability import TallystickDurability
         except ImportError as error:
             raise ImportError(f"{name} needs Pydantic AI 2.82: pip install 'pydantic-ai-slim==2.82.*'") from error
