@@ -69,7 +69,7 @@ logger = logging.getLogger(__name__)
 def _tools_named_in(value: JSON) -> frozenset[str] | None:
     """Return the tools in the value of a question if it has the form of a framework's approval, or else None."""
     match value:
-        case {"tool": str(name), "arguments": _, **rest} if rest.keys() <= {"metadata"}:
+        case {"tool": str(name), "arguments": _, **rest} if rest.keys() <= {"metadata", "turn_key"}:
             return frozenset({name})
         case {"type": "tool_approval", "name": str(name)}:
             return frozenset({name})

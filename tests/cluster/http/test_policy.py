@@ -413,6 +413,7 @@ async def test_she_approves_the_allowed_tools_and_changes_no_call(http, client):
     move, refund = {"name": "move", "args": {}}, {"name": "refund", "args": {}}
     values = {
         "loop": {"tool": "move", "arguments": {}},
+        "keyed": {"tool": "move", "arguments": {}, "turn_key": "ann"},
         "per-call": {"type": "tool_approval", **move},
         "batch": {"action_requests": [move, move]},
         "mixed": {"action_requests": [move, refund]},
@@ -430,7 +431,7 @@ async def test_she_approves_the_allowed_tools_and_changes_no_call(http, client):
         return (await http.post(f"{CHAT}/questions/{question_id}/answer", json=body)).status_code
 
     listed = (await http.get("questions?prefix=chat/ann/")).json()["items"]
-    assert {each["id"] for each in listed} == {"loop", "per-call", "batch"}
+    assert {each["id"] for each in listed} == {"loop", "keyed", "per-call", "batch"}
     approve = {"type": "approve"}
     for change in ({"type": "edit", "edited_action": move}, {"type": "respond", "message": "It is done."}):
         assert await answer("per-call", change) == 403

@@ -211,6 +211,19 @@ def test_a_tool_gets_the_metadata_that_a_hook_has_shown(later):
     assert ["other metadata" in each for each in PROGRAM["warnings"]] == [True] * (later != 40)
 
 
+def test_an_approval_shows_the_key_of_its_turn():
+    agent = Agent("test", name="boss", capabilities=[TallystickDurability()])
+
+    @agent.tool_plain(requires_approval=True)
+    async def book() -> None: ...
+
+    async def body(_agent):
+        await agent.run("Go.", metadata={"tallystick_key": "ann"})
+
+    execute(body, [True])
+    assert PROGRAM["question"] == {"tool": "book", "arguments": {}, "turn_key": "ann"}
+
+
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_retried", [False, True])
 @pytest.mark.parametrize("limit", ["request_limit", "tool_calls_limit"])

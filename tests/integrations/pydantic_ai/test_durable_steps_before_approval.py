@@ -1,11 +1,12 @@
 """A tool calls steps and raises `ApprovalRequired`, so it runs again after the yes. A deploy may come in between."""
 
 import pytest
-from pydantic_ai import Agent, ApprovalRequired, RunContext
+from pydantic_ai import Agent, ApprovalRequired, ModelRetry, RunContext
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
 from tests.integrations.durable_scenario import simulate
+from tests.integrations.loop_checks import PROGRAM, execute
 from tests.simulated.workflows.harness import has_status, poll
 
 pytestmark = pytest.mark.slow
@@ -151,3 +152,19 @@ def test_a_second_request_for_approval_fails_with_advice():
                 await run.result(timeout_s=60)
 
     simulate(scenario)
+
+
+def test_model_retry_in_an_approved_tool_leads_to_another_question():
+    async def pay(ctx: RunContext) -> None:
+        if not ctx.tool_call_approved:
+            raise ApprovalRequired(metadata={"price": len(PROMPT[0])})
+        if ctx.tool_call_metadata != {"price": len(PROMPT[0])}:
+            raise ModelRetry("The price has changed.")
+        EFFECTS.append(len(PROMPT[0]))
+
+    async def body(_agent):
+        await Agent("test", name="bot", tools=[pay], capabilities=[TallystickDurability()]).run("go")
+
+    PROMPT[0], EFFECTS[:] = "old", []
+    execute(body, [True, True], lambda: PROMPT.__setitem__(0, "longer"))
+    assert (PROGRAM["question"]["metadata"], EFFECTS) == ({"price": 6}, [6])

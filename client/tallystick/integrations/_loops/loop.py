@@ -554,10 +554,12 @@ class Loop:
         """
 
         async def ask() -> object:
+            turn_key = cast("list[JSON]", self.id)[1]
             question = {
                 "tool": tool,
                 "arguments": _storable(shown),
                 **({"metadata": _storable(metadata)} if metadata else {}),
+                **({"turn_key": turn_key} if turn_key else {}),  # The calls for two customers may be equal otherwise.
             }
             return await cast("Any", _scope().run.given_agent).ask(question)
 
