@@ -49,6 +49,8 @@ async def run_agent(
     If the tool no longer takes an approved argument, the run fails.
     A default of None isn't covered, since the SDK removes it from a strict schema.
 
+    Subagents are made durable through the SDK's experimental interface for its default runner.
+
     If a deploy changes the agent's name or the key after the session has got the turn, the model is called again, but
     the session keeps only the saved turn. The run has a warning if the new answer differs. If the input or the context
     has changed too, or a tool is called again, the session gets both turns, also with a warning.
