@@ -470,10 +470,10 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
             )
         started = await store.start(request, arguments)
         is_old = started.run.parent != request.parent and STATUSES[started.run.status].has_ended
-        if is_old and execution is not None and execution.scheduled:
+        if is_old and execution is not None and execution.recurs:
             execution.run.warn(
-                f"this scheduled run has started {request.workflow} with the id of a run that has ended, so nothing "
-                "new runs. If it is new work, pass no id, or one that includes current_run().scheduled"
+                f"this recurring run has started {request.workflow} with the id of a run that has ended, so nothing "
+                "new runs. If it is new work, pass no id, or one that includes a date, such as current_run().scheduled"
             )
         return started.run.id
 

@@ -56,6 +56,22 @@ async def test_a_run_warns_if_its_child_has_the_id_of_the_last_time(cluster, cli
 
 @pytest.mark.slow
 @simulated()
+async def test_a_successor_gets_that_warning_too(cluster, client):
+    @tallystick.workflow
+    async def night(agent, number):
+        await (await agent.client.agent("child").start(tick, "x", id="fixed")).result()
+        if number == 1:
+            await agent.start(night, 2, id="second")
+
+    async with client.worker(night, tick):
+        await (first := await client.agent("a").start(night, 1)).result(timeout_s=60)
+        await (second := client.agent("a").get_run("second")).result(timeout_s=60)
+    assert not (await first.info()).warnings
+    assert ["so nothing new runs" in each for each in (await second.info()).warnings] == [True]
+
+
+@pytest.mark.slow
+@simulated()
 async def test_missed_times_fire_once_also_if_the_schedule_is_set_again(cluster, client):
     agent = client.agent("a")
     await agent.schedule("daily", tick, "x", cron="@daily")
