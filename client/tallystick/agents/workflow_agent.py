@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final, cast
 
 from tallystick._model.conversion import encode_object, to_json
@@ -22,7 +22,7 @@ from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
-from tallystick.workflows.overwrites import Overwrites, replaced_by
+from tallystick.workflows.overwrites import Overwrites, replaced_by, undoes_change
 from tallystick.workflows.saves import SAVE
 from tallystick.workflows.store import WorkflowStore
 
@@ -61,15 +61,15 @@ class WorkflowAgent(Agent):
         identity = repr([*points.values(), options.get("path") or "", options.get("paths")])
         seq = cast("int", await scope.run.record(scope, "agent.read", identity, first_read))
         execution.has_read(seq)
+        is_whole = all(options.get(name) in (None, "", False) for name in (*points, "path", "paths", "last"))
         if snapshot is None:  # Only the seq is stored.
             execution.saves.replayed_reads.add(seq)
             with execution.suspension.calling(scope), scope.order.looking():  # Later results wait.
                 snapshot = await super().read(**{**options, **dict.fromkeys(points), "at_turn": False, "seq": seq})
-            if not any(
-                options.get(name) is not None and options[name] not in ("", False)
-                for name in (*points, "path", "paths", "last")
-            ):
+            if is_whole:
                 self._seen_state = encode(snapshot.state)
+        if is_whole and not scope.inside:
+            execution.saves.seen = self._seen_state
         return snapshot
 
     def upcast(self, snapshot: Snapshot) -> Snapshot:
@@ -79,10 +79,35 @@ class WorkflowAgent(Agent):
         return given
 
     async def save(self, state: Any, **options: Any) -> Any:
-        saved = await _recorded(Agent.save)(self, state, **options)
+        found = _outside_steps(self)
+        execution = found[0] if found and not found[1].inside else None
+        with self._watching_save(execution) if execution and not options.get("merge") else nullcontext():
+            saved = await _recorded(Agent.save)(self, state, **options)
         plain = as_state(state)  # A later execution skips the write, and its next merge still needs this base.
         self._seen_state = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
+        if execution:
+            execution.saves.seen = self._seen_state
         return saved
+
+    @contextmanager
+    def _watching_save(self, execution: Execution) -> Iterator[None]:
+        """Warn if the save in the block undoes a change that the workflow's code hasn't read."""
+        seen, is_stale = execution.saves.seen, execution.retries and execution.saves.replayed_reads
+
+        def check(stored: JSON, saved: JSON) -> None:
+            if undoes_change(decode(cast("bytes", seen)), stored, saved):
+                execution.run.warn(
+                    "this run has saved a state that it had read before a step, a tool or another writer changed it, "
+                    "so that change is gone. Unless you want that, pass merge=True, or read the state again first"
+                )
+
+        # `Overwrites` checks a retry, and a cleanup may restore an earlier state on purpose.
+        is_checked = seen is not None and not is_stale and cast("Scope", CURRENT.get()).caller().handling is None
+        self._saver.on_change = check if is_checked else None
+        try:
+            yield
+        finally:
+            self._saver.on_change = None
 
     def _replaced_by(self, write: object, args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, object]:
         """Return the values that a write sets, by their paths."""

@@ -41,6 +41,9 @@ class StateSaver:
         keep: returns the state to save, given the stored and the wanted one. It keeps fields that the program does not
             know.
         redact: returns JSON text without secrets; None if the client does not redact.
+
+    Attributes:
+        on_change: gets the states before and after each save that has changed something.
     """
 
     def __init__(
@@ -50,6 +53,7 @@ class StateSaver:
         self._keep = keep
         self._redact = redact
         self._known: _StateAtSeq | None = None
+        self.on_change: Callable[[JSON, JSON], None] | None = None
 
     def forget(self) -> None:
         """Discard the state in memory, for example after the agent was deleted."""
@@ -101,6 +105,8 @@ class StateSaver:
             done = await self._append(made, known.seq, cause, write, timeout_s) if made else None
             if done is not None:
                 self._known = _StateAtSeq(done.seq, goal)
+                if self.on_change:
+                    self.on_change(known.state, goal)
                 return done
             before, known = known, await self._now(known, timeout_s)
             if not made and known is before:

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.json import JSON, decode, encode, pointer, split_pointer
 from tallystick._model.log import Operation, OperationKind, Snapshot
 from tallystick._rpc.selection import MISSING, value_at
+from tallystick.history.diff import diff
 from tallystick.runs.notes import Notes
 from tallystick.runs.scope import Scope
 
@@ -76,6 +77,12 @@ class Overwrites:
                 )
                 await self._notes.write()
                 return
+
+
+def undoes_change(seen: JSON, stored: JSON, saved: JSON) -> bool:
+    """Return whether a save has put back a value as the code had seen it, although it had changed since."""
+    places = (split_pointer(each.path) for each in diff(seen, stored))
+    return any(value_at(saved, each) == value_at(seen, each) != value_at(stored, each) for each in places)
 
 
 class ParallelWrites:

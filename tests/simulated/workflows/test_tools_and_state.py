@@ -55,3 +55,38 @@ async def test_only_a_lost_update_of_parallel_tools_gives_a_warning(cluster, cli
         assert await run.result(), "an agent that serves as the dependencies must not count as changed"
     is_lost = at_once and how in (save, update)
     assert ["a parallel tool had changed" in each for each in (await run.info()).warnings] == [True] * is_lost
+
+
+@tallystick.step
+async def note_refund(state):
+    state.setdefault("refunds", []).append("bob")
+
+
+@tallystick.workflow(strict=True)
+async def saves_after_step(agent, how, waits):
+    state = await agent.get_state()
+    await note_refund()
+    if waits:
+        await agent.sleep(60)
+    if how == "reads again":
+        state = await agent.get_state()
+    if how == "restores":
+        try:
+            int("no number")
+        except ValueError:
+            await agent.save(state)
+            return
+    await agent.save({**state, "turns": 1}, merge=how == "merges")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize("before", [{"turns": 0}, {"refunds": ["ann"]}])
+@pytest.mark.parametrize("how", ["overwrites", "merges", "reads again", "restores"])
+@simulated()
+async def test_a_run_warns_if_its_save_undoes_the_change_of_its_own_step(cluster, client, how, before, waits):
+    await client.agent("a").save(before)
+    async with client.worker(saves_after_step):
+        await (run := await client.agent("a").start(saves_after_step, how, waits)).result(timeout_s=600)
+    assert ("bob" in (await client.agent("a").get_state()).get("refunds", ())) == (how in ("merges", "reads again"))
+    assert ["that change is gone" in each for each in (await run.info()).warnings] == [True] * (how == "overwrites")
