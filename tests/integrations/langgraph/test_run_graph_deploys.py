@@ -664,3 +664,14 @@ def test_the_check_names_the_effects_of_an_interrupted_node_as_unchecked(is_one_
 
     deploy(path("buy", "review", buy=buy))
     simulate(scenario)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("around", [lambda graph: graph, in_tool])
+@pytest.mark.parametrize(("new", "is_moved"), [(("review", "fulfil"), True), (("renamed", "review", "ship"), False)])
+def test_a_turn_warns_if_a_later_node_may_have_taken_over_a_finished_one(around, new, is_moved):
+    deploy(around(path("pay", "review", "ship")))
+    ended = outcome(job, answers=[lambda _: deploy(around(path(*new, fulfil=pay, renamed=pay))) or True])
+    assert len(world.bank) == 1 + is_moved
+    [warning] = ended.warnings
+    assert ("the node 'pay' was removed" if is_moved else "the node 'renamed' was added") in warning

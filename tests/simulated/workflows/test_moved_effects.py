@@ -96,3 +96,45 @@ async def test_a_run_that_is_not_strict_warns_even_if_it_fails(cluster, client):
         run = await after_deploy(cluster, client, ["once", "mail"], ["child", "mail"], "fail")
         await has_status(run, "failed")
     assert "passed over its stored call of pay-once" in str((await run.info()).warnings)
+
+
+@tallystick.step
+async def charge(order, *, effect_key):
+    happened.append("paid")
+
+
+@tallystick.step(identified_by="order")
+async def charge_by_order(order, *, effect_key):
+    happened.append("paid")
+
+
+@tallystick.step(name="charge-once", once_per="order")
+async def charge_once(order, *, effect_key):
+    happened.append("paid")
+
+
+CHARGES = {"plain": charge, "identified": charge_by_order, "once": charge_once}
+
+
+@tallystick.step
+async def prepare(kind):
+    await CHARGES[kind](7)
+
+
+@tallystick.workflow(strict=True)
+async def charges_later(agent, kind):
+    await prepare(kind)
+    await CHARGES[kind](await agent.receive())
+
+
+@pytest.mark.parametrize("order", [7, 8])
+@pytest.mark.parametrize("kind", CHARGES)
+@simulated()
+async def test_a_run_warns_if_an_effect_may_have_moved_out_of_a_finished_step(cluster, client, kind, order):
+    async with client.worker(charges_later):
+        await has_status(run := await client.agent("a").start(charges_later, kind), "waiting")
+        await client.agent("a").send(order)
+        await run.result(timeout_s=60)
+    is_repeated = order == 7 and kind != "once"
+    assert happened.count("paid") == (1 if (order, kind) == (7, "once") else 2)
+    assert ["has happened twice" in each for each in (await run.info()).warnings] == [True] * is_repeated

@@ -21,7 +21,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     Shape,
     due_nodes,
     obstacle,
-    skipped_nodes,
+    warnings_of_nodes,
 )
 from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope
@@ -57,7 +57,7 @@ class Continuation:
             problem = obstacle(found, old, new, tasks)
         if problem:
             raise Invalid(f"this turn {problem}. {DEPLOY_EARLIER}")
-        for warning, key in skipped_nodes(due, old, new):
+        for warning, key in warnings_of_nodes(due, old, new):
             self._notes.warn(warning, key)
         for task in tasks:
             if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):

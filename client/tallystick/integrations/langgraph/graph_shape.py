@@ -25,6 +25,8 @@ A deferred node also has `defer`, and one whose subgraph has `checkpointer=True`
 DEFAULT_NAME: Final = "LangGraph"
 SEND_AGAIN: Final = "send the message again in a new run (use agent.start, or agent.run with resume=False)"
 DEPLOY_EARLIER: Final = f"Deploy the earlier graph and retry the run, or {SEND_AGAIN}"
+_HOOKS: Final = (".before_agent", ".before_model", AFTER_MODEL, ".after_agent")
+"""The names of the nodes of LangChain's middleware end like this."""
 _DUE: Final = "branch:to:"
 _JOIN: Final = "join:"
 
@@ -134,7 +136,28 @@ def guards_before(due: Collection[str], shape: Shape) -> set[str]:
     return set(order[: max((at for at, name in enumerate(order) if name in due), default=0)])
 
 
-def skipped_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
+def warnings_of_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
+    """Return the warnings, with their keys, for the nodes that a deploy has added or removed before the due ones."""
+    return _skipped_nodes(due, old, new) + _removed_nodes(due, old, new)
+
+
+def _removed_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
+    """A later node may have taken over the work of a finished one, unless those before the due ones were renamed."""
+
+    def only_before_due(shape: Shape, other: Shape) -> list[str]:
+        own = (each for each in shape.keys() - other.keys() if not each.endswith(_HOOKS))
+        return sorted(each for each in own if not _reached(shape, each).isdisjoint(due))
+
+    removed = only_before_due(old, new)
+    text = (
+        "the node {!r} was removed when this turn may already have passed it. If a later node has taken over its work, "
+        "check whether an effect has happened twice"
+    )
+    is_renamed = len(only_before_due(new, old)) >= len(removed)
+    return [] if is_renamed else [(text.format(each), digest_of(["removed", each])) for each in removed]
+
+
+def _skipped_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
     """Return a warning and its key for each added node that may guard a due one. `SkippedGuards` judges middleware."""
     return [
         (

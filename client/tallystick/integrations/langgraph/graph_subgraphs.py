@@ -29,7 +29,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     has_nothing_in_common,
     obstacle,
     shape_of,
-    skipped_nodes,
+    warnings_of_nodes,
 )
 from tallystick.integrations.langgraph.graph_storage import has_memory
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
@@ -116,7 +116,7 @@ class InvokedShapes:
             if not has_memory(ns) and (is_renamed or has_nothing_in_common(old, new)):
                 raise caller.refuse(_OTHER_SUBGRAPH.format(caller.label))
             due = due_nodes(found)
-            for warning, key in skipped_nodes(due, old, new):
+            for warning, key in warnings_of_nodes(due, old, new):
                 self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning, key)
             for node in sorted(filter(checks_text, guards_before(due, new) - old.keys())):
                 self._run.warn(

@@ -196,6 +196,7 @@ class OutdatedDecisions:
             await self._check_after_changes(call, root)
         if not (call.is_kept or divergence.has_noted(call)):
             await self._check_moved(call)
+            await self._moved.warn_if_moved_out(call)
             await self._replay.added_effects.effect_begins(call)
 
     async def _check_fallbacks(self, call: Call, root: Scope) -> None:
