@@ -108,7 +108,7 @@ async def charge_by_order(order, *, effect_key):
     happened.append("paid")
 
 
-@tallystick.step(name="charge-once", once_per="order")
+@tallystick.step(name="charge-moved", once_per="order")
 async def charge_once(order, *, effect_key):
     happened.append("paid")
 
