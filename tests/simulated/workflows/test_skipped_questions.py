@@ -9,6 +9,7 @@ import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.notes import ASKED, Notes
+from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.simulated.workflows.test_deploys import is_held
 from tests.simulated.workflows.test_kept_steps import post
@@ -404,3 +405,60 @@ async def test_a_retry_warns_if_an_old_yes_covers_an_item_that_had_failed(cluste
         await run.result(timeout_s=60)
     assert sent() == ["voucher 2", "voucher 1"]
     assert ["older than that result" in each for each in (await run.info()).warnings] == [True] * (not asks_again)
+
+
+@tallystick.step(identified_by="order")
+async def pay_order(order, amount, *, effect_key):
+    happened.append(amount)
+
+
+@tallystick.workflow(strict=True)
+async def asks_until_deadline(agent):
+    is_approved = True
+    if question := happened[0]:
+        try:
+            is_approved = await agent.ask(question, timeout_s=60)
+        except TimeoutError:
+            is_approved = False
+    if is_approved:
+        await pay_order(7, 300)
+    await agent.receive()
+
+
+@pytest.mark.parametrize("question", ["Pay?", "Shall we pay?", ""])
+@simulated()
+async def test_an_expired_question_counts_as_declined_unless_a_newer_one_has_got_a_yes(cluster, client, question):
+    happened.append("Pay?")
+    async with client.worker(asks_until_deadline):
+        run = await client.agent("a").start(asks_until_deadline)
+        await cluster.sleep(200)
+        happened[0] = question
+        await client.agent("a").send("end")
+        if not question:
+            assert "has let expire" in (await is_held(run)).detail
+        else:
+            await cluster.sleep(10)
+            for each in [each async for each in client.questions() if each.value == "Shall we pay?"]:
+                await client.answer(each, value=True)
+            await run.result(timeout_s=600)
+    assert happened[1:] == [300] * (question == "Shall we pay?")
+
+
+@tallystick.workflow(strict=True)
+async def pays_fee(agent):
+    await pay_order(7, happened[0])
+    await agent.receive()
+
+
+@pytest.mark.parametrize("fee", [5, 9])
+@simulated()
+async def test_a_replay_logs_it_if_a_finished_effect_gets_other_arguments(cluster, client, caplog, fee):
+    warn_once.cache_clear()
+    happened.append(5)
+    async with client.worker(pays_fee):
+        run = await client.agent("a").start(pays_fee)
+        await cluster.sleep(60)
+        happened[0] = fee
+        await client.agent("a").send("end")
+        await run.result(timeout_s=600)
+    assert ("with which its effect was made" in caplog.text, happened[1:]) == (fee == 9, [5])

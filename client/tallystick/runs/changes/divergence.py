@@ -99,6 +99,10 @@ _OF_REPLACED_TURN: Final = (
     "`repeat` has replaced a turn, but the call of {} that had followed it hasn't been made again with its new values. "
     "If the new turn's result should count, pass it on by hand"
 )
+_MADE_OTHERWISE: Final = (
+    "a replay passes other arguments to {} than those with which its effect was made. If later code relies on them, as "
+    "a refund does on an amount, let that step return them, and use its result"
+)
 _LATER_READ: Final = (
     "a call of {} has got what this run had read before one of its waits, so the content may be out of date. That "
     "happens if a deploy removes or moves a read, or adds a wait before it. Check what the run has done with it"
@@ -288,7 +292,7 @@ class Divergence:
         elif stored and scope.run.replay.retries and call.given and not call.is_kept and call.caller.handling is None:
             await self._warn_if_of_handler(call, stored)
         elif stored and call.given and not call.is_kept and scope.run.replay.is_effect(call):
-            await self._warn_if_of_replaced_turn(call, stored)
+            await self._warn_if_made_otherwise(call, stored)
 
     async def check_read(self, call: Call) -> None:
         """Warn if a read has taken the place of an earlier one. `AfterError` checks those that followed an error."""
@@ -305,10 +309,14 @@ class Divergence:
             self._notes.warn(NOT_CALLED.format(step=call.label, option="identified_by"))
             await self._notes.write()
 
-    async def _warn_if_of_replaced_turn(self, call: Call, stored: StoredCall) -> None:
-        is_older = call.has_outcome and call.caller.scope.run.replay.replaced_steps.follows_replaced_turn(stored)
-        if is_older and await self.mix_ups.has_other_arguments(call, stored):
+    async def _warn_if_made_otherwise(self, call: Call, stored: StoredCall) -> None:
+        """Take a stored effect that only some of its arguments identify."""
+        if not (call.has_outcome and await self.mix_ups.has_other_arguments(call, stored)):
+            return
+        if call.caller.scope.run.replay.replaced_steps.follows_replaced_turn(stored):
             self._notes.warn(_OF_REPLACED_TURN.format(call.label))
+        elif call.step and call.effect == STEP:  # Most often, only a text was reworded, so the run gets no warning.
+            warn_once(_MADE_OTHERWISE.format(call.label))
 
     def _warn_of_mix_up(self, call: Call, stored: StoredCall, problem: str = "") -> None:
         problem = problem or f"it calls {call.label}{_MIXED_UP}"

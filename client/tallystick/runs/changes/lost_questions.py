@@ -11,8 +11,9 @@ from tallystick._model.json import JSON
 from tallystick._model.question_names import asked_key, is_id_of_call
 from tallystick.errors import Invalid, NotFound
 from tallystick.runs.changes.candidates import APPROVAL, is_of_program
-from tallystick.runs.identity import ASK, ONCE, call_name, function_in
-from tallystick.runs.notes import ASKED, Note, Notes
+from tallystick.runs.equal_questions import call_key
+from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, function_in
+from tallystick.runs.notes import ASKED, FAILURE, Note, Notes
 from tallystick.runs.questions import is_asked_by_tallystick
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -56,7 +57,7 @@ async def find_answer(scope: Scope, call: str, question_id: str) -> Answer | Non
 
 
 class SkippedQuestions:
-    """Finds the declined questions of a workflow's earlier executions that its code hasn't come to.
+    """Finds the declined or expired questions of a workflow's earlier executions that its code hasn't come to.
 
     Attributes:
         has_replaced: a newer declined question has been taken to replace a skipped one.
@@ -83,7 +84,7 @@ class SkippedQuestions:
         if is_end:
             self._left |= self._after_errors
         for asked in list(self._left):  # It only shrinks, so a long loop doesn't search again and again.
-            if await self._is_reached(root, asked) or not await self._was_declined(root, asked):
+            if await self._is_reached(root, asked) or not await self._lacks_yes(root, asked):
                 self._left.pop(asked, None)
         if not self._left:
             return []
@@ -97,6 +98,8 @@ class SkippedQuestions:
                 return with_tools or 0 < answered_epoch < asked.epoch
             return label == ASK or is_of_program(root, label)
 
+        for each in [each for each in self._left if each not in self._is_declined and each.epoch < answered_epoch]:
+            del self._left[each]  # It has expired, so it can't contradict the answer to a newer question.
         self.has_replaced |= any(counts(each) for each in self._left if each.epoch < declined_epoch)
         self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
         return [_as_call(asked, note) for asked, note in self._left.items() if counts(asked)]
@@ -128,6 +131,13 @@ class SkippedQuestions:
         if asked.id in root.run.asking.own_ids or any(is_id_of_call(asked.id, each) for each in list(root.asked)):
             return True
         return bool(await root.run.replay.stored.inside_asked_steps([_as_call(asked, note)], root))
+
+    async def _lacks_yes(self, root: Scope, asked: Asked) -> bool:
+        """Return whether a question was declined, or has no answer and the code's first wait for it has timed out."""
+        if await self._was_declined(root, asked) or asked in self._is_declined:
+            return self._is_declined[asked]
+        _, digest, count = call_parts(asked.call)
+        return self._notes.get(FAILURE, call_key(digest, count, 1)) is not None
 
     async def _was_declined(self, root: Scope, asked: Asked) -> bool:
         with suppress(NotFound):

@@ -46,7 +46,9 @@ from tallystick.runs.stored_calls import StoredCall
 if TYPE_CHECKING:
     from tallystick.runs.replay import Control, Replay
 
-SKIPS_ANSWER: Final = "without having come to a question that a person has answered with something other than yes"
+SKIPS_ANSWER: Final = (
+    "without having come to a question that a person has answered with something other than yes, or has let expire"
+)
 
 ACTS_ON_OTHERS: Final = frozenset({CLAIM_LABEL, "claim.finish", "run.cancel", "run.retry", "run.resolve"})
 """These calls do no harm if they are repeated, so they aren't effects. But a changed step may pick another target."""
