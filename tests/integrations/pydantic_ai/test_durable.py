@@ -28,8 +28,8 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolse
 from pydantic_ai.usage import RequestUsage
 
 import tallystick
-from tallystick.integrations._loops import agent_context
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
+from tallystick.runs import own_objects
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
@@ -479,7 +479,7 @@ def test_a_program_that_is_installed_gets_that_warning_for_its_private_fields(mo
     async def body(_):
         await caller_of(buy).run("go", deps={"basket": Basket()})
 
-    monkeypatch.setattr(agent_context, "_LIBRARIES", (__file__,))
+    monkeypatch.setattr(own_objects, "_LIBRARIES", (__file__,))
     execute(body)
     assert any("changed during the tool 'buy'" in each for each in PROGRAM["warnings"])
 

@@ -1,5 +1,7 @@
 """Pydantic AI's own suite for durable engines, with recovery from the whole record and from its first half."""
 
+import itertools
+
 import pytest
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
@@ -19,9 +21,10 @@ class Engine:
     durability = TallystickDurability
 
     def __init__(self, client):
-        self.agent = client.agent("ann")
+        self._agents = (client.agent(f"ann-{number}") for number in itertools.count())
 
     async def run(self, agent, prompt):
+        self.agent = next(self._agents)  # The last one would continue its open run.
         self.start = lambda: agent.run(prompt)
         return await self._execute(self.agent)
 
