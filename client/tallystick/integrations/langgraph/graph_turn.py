@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from random import Random
 from typing import Any, Final, TypedDict, cast
 
 from langchain_core.runnables import RunnableConfig
@@ -54,6 +55,7 @@ from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_handlers import ErrorHandlers
 from tallystick.integrations.langgraph.graph_identity import ENDS_STORED_TURN, GraphIdentity
+from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, shape_of, tools_of
 from tallystick.integrations.langgraph.graph_state import (
@@ -552,6 +554,8 @@ class _Turn:
                     await tasks.permits.wait_for_threads()
                 if not isinstance(error, LateModelError):
                     await self._revise_text_after(error, tasks, given)
+                    if final := self._final_error_beside(error, tasks, failures):
+                        raise final from final.__cause__
                     if not await self._pause(pause, error, tasks, failures):
                         raise
                     timed_out.clear()
@@ -714,13 +718,24 @@ class _Turn:
             )
         return asked
 
+    def _final_error_beside(self, error: Exception, tasks: GraphTasks, failures: Counter[str]) -> Exception | None:
+        """If an error gets another attempt, return one of a parallel node that doesn't. That node would run too."""
+
+        def is_retried(each: Exception) -> bool:
+            part = _part_to_retry(each, tasks)
+            return part is not None and part.retry.pause_s(each, failures[part.task] + 1, Random(0)) is not None
+
+        def is_left_to_graph(name: str) -> bool:
+            node = self._graph.nodes.get(name)
+            return not node or bool(node.retry_policy or self._graph.retry_policy or node.error_handler_node)
+
+        others = [each for name, each in tasks.failed_nodes if each is not error and not is_left_to_graph(name)]
+        return next((each for each in others if not is_retried(each)), None) if others and is_retried(error) else None
+
     async def _pause(self, call: Call, error: Exception, tasks: GraphTasks, failures: Counter[str]) -> bool:
         """Wait for the next attempt at the part that has raised an error, or return False if it gets none."""
-        if id(error) not in tasks.failed:
+        if (part := _part_to_retry(error, tasks)) is None:
             return False
-        _, part = tasks.failed[id(error)]
-        if not (part.is_call or part.tool_calls or is_outage(error) or isinstance(error, TallystickError)):
-            mark_futile(error)  # It may be a guardrail's refusal, which another attempt could turn into a pass.
         failures[part.task] += 1
         replay, call.label = self._scope.run.replay, part.label
         if (pause_s := replay.plan_retry(part.label, part.retry, error, failures[part.task])) is None:
@@ -889,6 +904,16 @@ def _breakpoint_error() -> Invalid:
         "run_graph can't stop at interrupt_before or interrupt_after, since a graph passes them when it continues "
         "after a crash. Call interrupt in a node instead"
     )
+
+
+def _part_to_retry(error: Exception, tasks: GraphTasks) -> Part | None:
+    """Return the part that has raised an error, and mark the error if no option may give it another attempt."""
+    if id(error) not in tasks.failed:
+        return None
+    _, part = tasks.failed[id(error)]
+    if not (part.is_call or part.tool_calls or is_outage(error) or isinstance(error, TallystickError)):
+        mark_futile(error)  # It may be a guardrail's refusal, which another attempt could turn into a pass.
+    return part
 
 
 def _code_of(graph: Any) -> list[object]:

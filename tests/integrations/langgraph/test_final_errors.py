@@ -1,0 +1,46 @@
+"""The retry of one node doesn't give a parallel node an attempt that its own error rules out."""
+
+import asyncio
+
+import pytest
+from langgraph.graph import START, StateGraph
+from langgraph.types import RetryPolicy
+
+from tests.integrations.langgraph.test_run_graph import State, deploy, job, outcome
+
+pytestmark = pytest.mark.slow
+
+
+def failing_once(error, **options):
+    """Deploy a graph in which `mail` fails just after an outage of `fetch`. Return the list of their attempts."""
+    attempts = []
+
+    def node(name, seconds, error):
+        async def run(_state):
+            attempts.append(name)
+            await asyncio.sleep(seconds)
+            if attempts.count(name) == 1:
+                raise error
+
+        return run
+
+    builder = StateGraph(State).add_node("fetch", node("fetch", 1, ConnectionError()))
+    builder.add_node("mail", node("mail", 2, error), **options)
+    deploy(builder.add_edge(START, "fetch").add_edge(START, "mail").compile())
+    return attempts
+
+
+def test_an_error_that_is_not_transient_fails_the_run():
+    attempts = failing_once(ValueError("unreadable"))
+    with pytest.raises(ValueError, match="unreadable"):
+        outcome(job)
+    assert sorted(attempts) == ["fetch", "mail"]
+
+
+@pytest.mark.parametrize(
+    ("error", "options"), [(ConnectionError(), {}), (ValueError(), {"retry_policy": RetryPolicy(retry_on=ValueError)})]
+)
+def test_both_nodes_run_again_if_both_errors_allow_it(error, options):
+    attempts = failing_once(error, **options)
+    outcome(job)
+    assert sorted(attempts) == ["fetch", "fetch", "mail", "mail"]
