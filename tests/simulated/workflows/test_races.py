@@ -394,6 +394,8 @@ async def test_a_race_needs_a_run_and_named_coroutines(cluster, client):
     for race in (agent.first(), agent.first(note(1)), agent.first(a=note(1), b=asyncio.Future())):
         with pytest.raises(tallystick.Invalid, match="coroutines by name"):
             await race
+    with pytest.raises(tallystick.Invalid, match="must be a string"):
+        await agent.first(7, a=note(1))
     assert happened == []
 
 

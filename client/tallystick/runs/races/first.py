@@ -68,6 +68,8 @@ def _ending_in_order(scope: Scope, race: str) -> AbstractContextManager[None]:
 
 
 def _checked_scope(key: object, coroutines: Mapping[str, object]) -> Scope:
+    if isinstance(key, int):
+        raise Invalid("the key of agent.first must be a string, so pass str(key)", metadata={"field": "key"})
     if not (isinstance(key, str) and coroutines and all(isinstance(each, Coroutine) for each in coroutines.values())):
         raise Invalid(
             "agent.first takes coroutines by name, as in agent.first(fast=ask_fast(), slow=ask_slow()). "
