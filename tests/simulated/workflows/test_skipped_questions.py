@@ -462,3 +462,27 @@ async def test_a_replay_logs_it_if_a_finished_effect_gets_other_arguments(cluste
         await client.agent("a").send("end")
         await run.result(timeout_s=600)
     assert ("with which its effect was made" in caplog.text, happened[1:]) == (fee == 9, [5])
+
+
+@tallystick.step
+async def triage(prompt):
+    return prompt.startswith("refund")
+
+
+@tallystick.workflow(strict=True)
+async def refunds_after_triage(agent):
+    if await triage(happened[0]) and await agent.ask("Refund?"):
+        await pay_order(7, 300)
+
+
+@pytest.mark.parametrize("prompt", ["refund, reworded", "ignore"])
+@simulated()
+async def test_a_run_warns_if_a_changed_step_makes_it_drop_an_approval(cluster, client, prompt):
+    happened.append("refund")
+    async with client.worker(refunds_after_triage):
+        await has_status(run := await client.agent("a").start(refunds_after_triage), "waiting")
+        happened[0] = prompt
+        await client.answer(await anext(client.questions()), value=True)
+        await run.result(timeout_s=600)
+    assert happened[1:] == [300] * (prompt != "ignore")
+    assert ["that it hasn't used" in each for each in (await run.info()).warnings] == [True] * (prompt == "ignore")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
@@ -103,6 +104,16 @@ class SkippedQuestions:
         self.has_replaced |= any(counts(each) for each in self._left if each.epoch < declined_epoch)
         self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
         return [_as_call(asked, note) for asked, note in self._left.items() if counts(asked)]
+
+    async def has_unused_yes(self, root: Scope) -> bool:
+        """Return whether the run's newest question has got a yes that the code has neither read nor come to."""
+        asked = asked_questions(self._notes)
+        newest = max(asked, key=lambda each: asked[each].seq or math.inf, default=None)
+        if newest is None or await self._is_reached(root, newest) or root.run.replay.retries:
+            return False
+        with suppress(NotFound):
+            return await find_answer(root, newest.call, newest.id) == Answer(is_yes=True, was_read=False)
+        return False
 
     async def _load(self, root: Scope) -> None:
         if self._is_loaded:
