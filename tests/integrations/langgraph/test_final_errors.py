@@ -11,7 +11,18 @@ from tests.integrations.langgraph.test_run_graph import State, deploy, job, outc
 pytestmark = pytest.mark.slow
 
 
-def failing_once(error, **options):
+def declared(graph):
+    return StateGraph(State).add_node("inner", graph).add_edge(START, "inner").compile()
+
+
+def invoked(graph):
+    async def node(state):
+        return await graph.ainvoke(state)
+
+    return declared(node)
+
+
+def failing_once(error, around, **options):
     """Deploy a graph in which `mail` fails just after an outage of `fetch`. Return the list of their attempts."""
     attempts = []
 
@@ -26,12 +37,13 @@ def failing_once(error, **options):
 
     builder = StateGraph(State).add_node("fetch", node("fetch", 1, ConnectionError()))
     builder.add_node("mail", node("mail", 2, error), **options)
-    deploy(builder.add_edge(START, "fetch").add_edge(START, "mail").compile())
+    deploy(around(builder.add_edge(START, "fetch").add_edge(START, "mail").compile()))
     return attempts
 
 
-def test_an_error_that_is_not_transient_fails_the_run():
-    attempts = failing_once(ValueError("unreadable"))
+@pytest.mark.parametrize("around", [lambda graph: graph, declared, invoked])
+def test_an_error_that_is_not_transient_fails_the_run(around):
+    attempts = failing_once(ValueError("unreadable"), around)
     with pytest.raises(ValueError, match="unreadable"):
         outcome(job)
     assert sorted(attempts) == ["fetch", "mail"]
@@ -40,7 +52,8 @@ def test_an_error_that_is_not_transient_fails_the_run():
 @pytest.mark.parametrize(
     ("error", "options"), [(ConnectionError(), {}), (ValueError(), {"retry_policy": RetryPolicy(retry_on=ValueError)})]
 )
-def test_both_nodes_run_again_if_both_errors_allow_it(error, options):
-    attempts = failing_once(error, **options)
+@pytest.mark.parametrize("around", [lambda graph: graph, declared])
+def test_both_nodes_run_again_if_both_errors_allow_it(error, options, around):
+    attempts = failing_once(error, around, **options)
     outcome(job)
     assert sorted(attempts) == ["fetch", "fetch", "mail", "mail"]

@@ -148,8 +148,8 @@ class GraphTasks(BaseCallbackHandler):
         self._chains: dict[UUID, asyncio.Task[Any] | None] = {}
         """The asyncio task of each open chain or subgraph that has another one than its caller. A thread has None."""
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
-        self.failed_nodes: Final[list[tuple[str, Exception]]] = []
-        """The names of the graph's own nodes that have ended with errors. LangGraph raises only the first."""
+        self.failed_nodes: Final[dict[str, tuple[Part, Exception]]] = {}
+        """By their `ns`, the nodes whose last attempts have failed. Of parallel errors, LangGraph raises one."""
         self.interrupted_steps: Final[set[str]] = set()
         self.finished_with_tools: Final[set[str]] = set()
         self.mixes_answers = self.has_called_model = self._was_cut = False
@@ -706,8 +706,12 @@ class GraphTasks(BaseCallbackHandler):
                 self.failed.setdefault(id(error), (error, part))
                 self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
         has_own_failure = has_failed and isinstance(error, Exception)
-        if has_own_failure and not part.is_call and "|" not in part.ns:
-            self.failed_nodes.append((part.ns.partition(":")[0], cast("Exception", error)))
+        if part.is_handler:
+            self.failed_nodes.pop(part.ns.rpartition("|")[0], None)
+        elif not (part.is_call or part.is_function):
+            self.failed_nodes.pop(part.ns, None)
+            if has_own_failure:
+                self.failed_nodes[part.ns] = part, cast("Exception", error)
         self.errors.part_ends(part, error)
 
         def end() -> None:

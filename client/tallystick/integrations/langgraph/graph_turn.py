@@ -725,12 +725,20 @@ class _Turn:
             part = _part_to_retry(each, tasks)
             return part is not None and part.retry.pause_s(each, failures[part.task] + 1, Random(0)) is not None
 
-        def is_left_to_graph(name: str) -> bool:
-            node = self._graph.nodes.get(name)
-            return not node or bool(node.retry_policy or self._graph.retry_policy or node.error_handler_node)
+        def is_left_to_graph(part: Part) -> bool:
+            """A subgraph that a node invokes doesn't show its options, so its error counts as final."""
+            graph: Any = self._graph
+            *path, name = (each.partition(":")[0] for each in part.ns.split("|"))
+            if path:
+                graph = dict(self._graph.get_subgraphs(recurse=True)).get("|".join(path))
+            node = graph and graph.nodes.get(name)
+            return bool(node and (node.retry_policy or graph.retry_policy or node.error_handler_node))
 
-        others = [each for name, each in tasks.failed_nodes if each is not error and not is_left_to_graph(name)]
-        return next((each for each in others if not is_retried(each)), None) if others and is_retried(error) else None
+        failed = [*tasks.failed_nodes.values()]
+        graphs = {part.graph_ns for part, each in failed if each is error}
+        beside = [(part, each) for part, each in failed if each is not error and part.graph_ns in graphs]
+        final = (each for part, each in beside if not (is_left_to_graph(part) or is_retried(each)))
+        return next(final, None) if beside and is_retried(error) else None
 
     async def _pause(self, call: Call, error: Exception, tasks: GraphTasks, failures: Counter[str]) -> bool:
         """Wait for the next attempt at the part that has raised an error, or return False if it gets none."""
