@@ -445,18 +445,48 @@ async def test_an_expired_question_counts_as_declined_unless_a_newer_one_has_got
 
 
 @tallystick.workflow(strict=True)
-async def pays_fee(agent):
-    await pay_order(7, happened[0])
+async def asks_with_reminder(agent, reminder_s):
+    if happened[0] and (await agent.first(a=agent.ask("Pay?"), b=agent.sleep(reminder_s)))[1] is not True:
+        return await agent.receive()
+    return await pay_order(7, 300)
+
+
+@pytest.mark.parametrize("has_lost", [True, False])
+@simulated()
+async def test_a_skipped_question_holds_the_run_if_it_has_lost_a_race_and_else_warns(cluster, client, has_lost):
+    happened.append("asks")
+    async with client.worker(asks_with_reminder):
+        run = await client.agent("a").start(asks_with_reminder, 60 if has_lost else 300)
+        await cluster.sleep(200)
+        happened[0] = ""
+        await client.agent("a").send("end")
+        if has_lost:
+            assert "has let expire" in (await is_held(run)).detail
+            assert not happened[1:]
+        else:
+            await run.result(timeout_s=600)
+            assert any("to its open question" in each for each in (await run.info()).warnings)
+
+
+@tallystick.step(name="pay-order-once", once_per="order")
+async def pay_order_once(order, amount, *, effect_key):
+    happened.append(amount)
+
+
+@tallystick.workflow(strict=True)
+async def pays_fee(agent, is_once):
+    await (pay_order_once if is_once else pay_order)(7, happened[0])
     await agent.receive()
 
 
+@pytest.mark.parametrize("is_once", [False, True])
 @pytest.mark.parametrize("fee", [5, 9])
 @simulated()
-async def test_a_replay_logs_it_if_a_finished_effect_gets_other_arguments(cluster, client, caplog, fee):
+async def test_a_replay_logs_it_if_a_finished_effect_gets_other_arguments(cluster, client, caplog, fee, is_once):
     warn_once.cache_clear()
     happened.append(5)
     async with client.worker(pays_fee):
-        run = await client.agent("a").start(pays_fee)
+        run = await client.agent("a").start(pays_fee, is_once)
         await cluster.sleep(60)
         happened[0] = fee
         await client.agent("a").send("end")
@@ -486,3 +516,27 @@ async def test_a_run_warns_if_a_changed_step_makes_it_drop_an_approval(cluster, 
         await run.result(timeout_s=600)
     assert happened[1:] == [300] * (prompt != "ignore")
     assert ["that it hasn't used" in each for each in (await run.info()).warnings] == [True] * (prompt == "ignore")
+
+
+@tallystick.workflow(strict=True)
+async def reminds(agent, races):
+    for day in range(5):
+        with suppress(TimeoutError):
+            if not races:
+                return await agent.ask(happened[0], timeout_s=100)
+            if (await agent.first(a=agent.ask(happened[0]), b=agent.sleep(100)))[0] == "a":
+                return True
+        await pay_order(day, "reminder")
+    return False
+
+
+@pytest.mark.parametrize("races", [False, True])
+@simulated()
+async def test_a_reworded_question_does_not_hold_its_reminders(cluster, client, races):
+    happened.append("Pay?")
+    async with client.worker(reminds):
+        run = await client.agent("a").start(reminds, races)
+        await cluster.sleep(150)
+        happened[0] = "Shall we pay?"
+        assert await run.result(timeout_s=2000) is False
+    assert happened[1:] == ["reminder"] * 5

@@ -25,7 +25,7 @@ from tallystick.runs.changes.candidates import (
     is_of_program,
     repeat_key,
 )
-from tallystick.runs.changes.mix_ups import MixUps, is_later_read
+from tallystick.runs.changes.mix_ups import MADE_OTHERWISE, MixUps, is_later_read
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import (
@@ -98,10 +98,6 @@ _LEFT_OVER: Final = (
 _OF_REPLACED_TURN: Final = (
     "`repeat` has replaced a turn, but the call of {} that had followed it hasn't been made again with its new values. "
     "If the new turn's result should count, pass it on by hand"
-)
-_MADE_OTHERWISE: Final = (
-    "a replay passes other arguments to {} than those with which its effect was made. If later code relies on them, as "
-    "a refund does on an amount, let that step return them, and use its result"
 )
 _LATER_READ: Final = (
     "a call of {} has got what this run had read before one of its waits, so the content may be out of date. That "
@@ -316,7 +312,7 @@ class Divergence:
         if call.caller.scope.run.replay.replaced_steps.follows_replaced_turn(stored):
             self._notes.warn(_OF_REPLACED_TURN.format(call.label))
         elif call.step and call.effect == STEP:  # Most often, only a text was reworded, so the run gets no warning.
-            warn_once(_MADE_OTHERWISE.format(call.label))
+            warn_once(MADE_OTHERWISE.format(call.label))
 
     def _warn_of_mix_up(self, call: Call, stored: StoredCall, problem: str = "") -> None:
         problem = problem or f"it calls {call.label}{_MIXED_UP}"

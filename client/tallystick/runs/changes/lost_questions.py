@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple
+from functools import cached_property
+from typing import Literal, NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -14,7 +15,7 @@ from tallystick.errors import Invalid, NotFound
 from tallystick.runs.changes.candidates import APPROVAL, is_of_program
 from tallystick.runs.equal_questions import call_key
 from tallystick.runs.identity import ASK, ONCE, call_name, call_parts, function_in
-from tallystick.runs.notes import ASKED, FAILURE, Note, Notes
+from tallystick.runs.notes import ASKED, FAILURE, WINNER, Note, Notes
 from tallystick.runs.questions import is_asked_by_tallystick
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.stored_calls import StoredCall
@@ -89,7 +90,7 @@ class SkippedQuestions:
                 self._left.pop(asked, None)
         if not self._left:
             return []
-        reached = (each for each in asked_questions(self._notes) if digest_of(each.outermost) in root.asked)
+        reached = [each for each in asked_questions(self._notes) if digest_of(each.outermost) in root.asked]
         answered = [each for each in reached if root.run.replay.has_result(each.call)]
         answered_epoch = max((each.epoch for each in answered), default=0)
         declined_epoch = max([each.epoch for each in answered if await self._was_declined(root, each)], default=0)
@@ -99,21 +100,24 @@ class SkippedQuestions:
                 return with_tools or 0 < answered_epoch < asked.epoch
             return label == ASK or is_of_program(root, label)
 
-        for each in [each for each in self._left if each not in self._is_declined and each.epoch < answered_epoch]:
-            del self._left[each]  # It has expired, so it can't contradict the answer to a newer question.
+        reached_epoch = max((each.epoch for each in reached), default=0)
+        for each in [each for each in self._left if each not in self._is_declined and each.epoch < reached_epoch]:
+            del self._left[each]  # It has no answer, and a newer question has taken its place.
         self.has_replaced |= any(counts(each) for each in self._left if each.epoch < declined_epoch)
         self._left = {asked: note for asked, note in self._left.items() if asked.epoch >= declined_epoch}
         return [_as_call(asked, note) for asked, note in self._left.items() if counts(asked)]
 
-    async def has_unused_yes(self, root: Scope) -> bool:
-        """Return whether the run's newest question has got a yes that the code has neither read nor come to."""
+    async def newest_if_unread(self, root: Scope) -> Literal["approved", "open"] | None:
+        """Say what has become of the run's newest question, if the code hasn't come to it and no other check has it."""
         asked = asked_questions(self._notes)
         newest = max(asked, key=lambda each: asked[each].seq or math.inf, default=None)
         if newest is None or await self._is_reached(root, newest) or root.run.replay.retries:
-            return False
+            return None
         with suppress(NotFound):
-            return await find_answer(root, newest.call, newest.id) == Answer(is_yes=True, was_read=False)
-        return False
+            if answer := await find_answer(root, newest.call, newest.id):
+                return "approved" if answer.is_yes and not answer.was_read else None
+            return None if await self._lacks_yes(root, newest) else "open"
+        return None
 
     async def _load(self, root: Scope) -> None:
         if self._is_loaded:
@@ -144,11 +148,25 @@ class SkippedQuestions:
         return bool(await root.run.replay.stored.inside_asked_steps([_as_call(asked, note)], root))
 
     async def _lacks_yes(self, root: Scope, asked: Asked) -> bool:
-        """Return whether a question was declined, or has no answer and the code's first wait for it has timed out."""
+        """Return whether a question was declined, or has timed out or lost a race without an answer."""
         if await self._was_declined(root, asked) or asked in self._is_declined:
             return self._is_declined[asked]
         _, digest, count = call_parts(asked.call)
-        return self._notes.get(FAILURE, call_key(digest, count, 1)) is not None
+        if race := self._races_of_losers.get(key := call_key(digest, count, 1)):
+            return race not in root.asked  # Otherwise, the race has only got another question.
+        return self._notes.get(FAILURE, key) is not None
+
+    @cached_property
+    def _races_of_losers(self) -> dict[str, str]:
+        """By the key of each call that the loser of a stored race has made, the id of that race."""
+        races = (note for note in self._notes.of_kind(WINNER) if note.seq)
+        return {
+            key: race.key
+            for race in races
+            for name, calls in race.value["calls"].items()
+            if name != race.value["winner"]
+            for key in calls
+        }
 
     async def _was_declined(self, root: Scope, asked: Asked) -> bool:
         with suppress(NotFound):

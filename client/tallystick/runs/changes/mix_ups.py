@@ -35,6 +35,10 @@ _OTHER_CLASS: Final = (
     "{} has got a call that was stored for a value with the same JSON, but with another class or other fields of a "
     "subclass. That is right if you have only renamed the class. Otherwise this call hasn't been made, so {}"
 )
+MADE_OTHERWISE: Final = (
+    "a replay passes other arguments to {} than those with which its effect was made. If later code relies on them, as "
+    "a refund does on an amount, let that step return them, and use its result"
+)
 _OTHER_ARGUMENTS: Final = (
     "step {} was skipped, because it has happened for the same once_per with other arguments. The code has got that "
     "call's result, so check whether it reports something that hasn't happened. If both calls are to happen, add the "
@@ -88,9 +92,11 @@ class MixUps:
     async def check_once_arguments(self, call: Call, once: StepCall) -> None:
         """Warn if a step with `once_per` gets the result of an earlier call that had other arguments."""
         own, ended_seq = self._stored.lasting.get(call.name), call.found.ended_seq if call.found else 0
-        if not ended_seq or (own and is_replayed_by(own, call)) or not (given := once.free_digest):
+        if not (ended_seq and (given := once.free_digest)) or (await self._origins.at(ended_seq)).given in ("", given):
             return
-        if (await self._origins.at(ended_seq)).given not in ("", given):
+        if own and is_replayed_by(own, call):
+            warn_once(MADE_OTHERWISE.format(call.label))
+        else:
             call.caller.scope.run.warn(_OTHER_ARGUMENTS.format(call.label))
 
     def warn_of_hidden_difference(self, call: Call, classes: str, values: list[object]) -> None:

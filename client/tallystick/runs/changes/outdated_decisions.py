@@ -496,7 +496,13 @@ class OutdatedDecisions:
         self._warn_of_replaced_answer()
         if self._has_changes(root) and (effects := await self._contradicted_at_end(root, has_result=has_result)):
             self._warn_of_used(effects[0])
-        if self._has_changes(root) and await self._unreported(root) and await self._skipped.has_unused_yes(root):
+        question = await self._skipped.newest_if_unread(root)
+        if question == "open" and not self._accepted():
+            self._notes.warn(
+                "a replay has ended without having come to its open question. Check whether the run has done something "
+                "that a person was still to decide about"
+            )
+        elif question == "approved" and self._has_changes(root) and await self._unreported(root):
             self._warn("since this run asked for an approval that it hasn't used", "Check whether that work is due")
         if has_result:
             await self._warn_if_rolled_back(root)
