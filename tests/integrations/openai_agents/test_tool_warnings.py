@@ -33,3 +33,20 @@ def test_a_run_warns_if_it_calls_the_runner_directly():
 
     execute(body)
     assert ["Call its agent with run_agent" in each for each in PROGRAM["warnings"]] == [True]
+
+
+@pytest.mark.parametrize("is_approved", [True, False])
+def test_a_retry_asks_for_an_approval_that_was_added_after_the_call_had_failed(is_approved):
+    attempts, model = [], calling("pay")
+
+    async def pay() -> None:
+        attempts.append(len(attempts))
+        if attempts == [0]:
+            raise ValueError
+
+    def body(_agent):
+        tool = function_tool(pay, needs_approval=bool(attempts), failure_error_function=None)
+        return answer(Agent(name="bot", model=model, tools=[tool]))
+
+    assert execute(body, [is_approved], retries=1) == "ok"
+    assert attempts == ([0, 1] if is_approved else [0])

@@ -199,9 +199,9 @@ class Loop:
             await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
         self.check_not_ended(label, place)
         runs_program = is_tool or (may_suspend and not (only_asks or is_effect))
-        if runs_program and outer.run.replay.lost_changes.concerns(context) and not self._replays_outcome(label, place):
+        if runs_program and outer.run.replay.lost_changes.concerns(context) and not self.replays_outcome(label, place):
             await check_context(outer, label, context)
-        if is_tool and self._may_have_missed_turns() and not self._replays_outcome(label, place):
+        if is_tool and self._may_have_missed_turns() and not self.replays_outcome(label, place):
             await self.missed_turns.check(outer, self.id, label, model_output_digest(arguments))
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
@@ -274,7 +274,7 @@ class Loop:
         is_doomed = bool(earlier and earlier.had_failed)
         async with end.calling(label, self._digest(label, place), is_doomed=is_doomed) as name:
             if earlier and not outer.run.replay.notes.get(KEPT, digest_of(first)):
-                has_begun, has_outcome = self.has_begun(label, place), self._replays_outcome(label, place)
+                has_begun, has_outcome = self.has_begun(label, place), self.replays_outcome(label, place)
                 if earlier.contradicts_call(label, place, has_begun=has_begun, has_outcome=has_outcome):
                     step = replace(step, is_effect=True)  # A strict run is held before the call is paid for.
             if label == f"model/{self.name}":
@@ -424,7 +424,7 @@ class Loop:
     async def readmit(self, tool: str, place: JSON, *, is_refused: bool) -> None:
         """Take a guardrail's new result for a tool call that has begun. Hold a strict run before it overrules a no."""
         begun = self._stored(label := f"tool/{tool}", place)
-        if is_overruled := is_refused and not self._replays_outcome(label, place):
+        if is_overruled := is_refused and not self.replays_outcome(label, place):
             problem = (
                 f"a guardrail of agent {self.name!r} now refuses a call of {tool!r} that had begun. Since its effect "
                 "may have happened, the call is made again with the same key if the run continues"
@@ -531,7 +531,8 @@ class Loop:
         name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
         return scope.run.replay.has_result(name) and not (self.end and self.end.is_made_again(name))
 
-    def _replays_outcome(self, label: str, place: JSON) -> bool:
+    def replays_outcome(self, label: str, place: JSON) -> bool:
+        """Return whether the next call at this place will get a stored result or a stored error."""
         scope, digest = _scope(), self._digest(label, place)
         failure = scope.run.replay.notes.get(FAILURE, call_key(digest, scope.counts.lowest_free(digest), 1))
         return failure is not None or self.replays_result(label, place)

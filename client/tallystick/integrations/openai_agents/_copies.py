@@ -512,7 +512,7 @@ class DurableCopies:
         loop.enter_hooks([loop.last_reply, place])  # This guardrail is the first code in the task of each call.
         if not loop.replays_result(f"tool/{tool.name}", place):
             await self._in_tool(self.input_verdicts.wait())
-        is_decided = self._hidden.refusal(place) is not None or loop.has_begun(f"tool/{tool.name}", place)
+        is_decided = self._hidden.refusal(place) is not None or loop.replays_outcome(f"tool/{tool.name}", place)
         asks = loop.has_begun(f"approval/{tool.name}", place) or (
             not is_decided and await self._in_tool(_needs_approval(tool, data.context))
         )
