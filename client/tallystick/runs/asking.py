@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
-from typing import Final
+from typing import Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import asked_key, id_in_workflow
+from tallystick.errors import NotFound
 from tallystick.runs.call import Call
 from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
@@ -17,13 +19,15 @@ from tallystick.runs.log import returning
 from tallystick.runs.notes import ASKED, WAIT
 from tallystick.runs.questions import Question, Questions, of_program
 from tallystick.runs.replay import Replay
-from tallystick.runs.scope import Caller
+from tallystick.runs.scope import Caller, outside_runs
 from tallystick.runs.tool_questions import unshared_id, with_suffix
 
 type WaitForAnswer = Callable[[Call, Question, float | None], Awaitable[JSON]]
 """Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
 
 _ID_CHARS: Final = 10
+_LATE_QUESTIONS: Final = 20
+"""At its end, a run looks for late answers to this many of its newest expired questions."""
 _OWN_IDS_KEY: Final = digest_of(["own ids"])
 
 
@@ -53,6 +57,8 @@ class Asking:
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
         self._results_before: dict[str, int] = {}
         """For each question, how many results of steps its scope had got when the code first came to it."""
+        self._expired: dict[str, None] = {}
+        """The ids of a workflow's questions whose last waits have timed out, the oldest first."""
         self._last_digests: dict[str, str] = {}
         """By an id that the code has chosen, the last question that was answered under it."""
 
@@ -98,9 +104,11 @@ class Asking:
             answer = await replay.call(call, make)
         except TimeoutError:
             replay.outdated.add_reply(self._asked_seq(call))
+            self._expired[self._id_of(call)] = None
             raise
         finally:  # After a timeout, the code may make further steps before it waits for the same question again.
             results_before = self._results_before.setdefault(call.own_id or call.name, results_before)
+        self._expired.pop(self._id_of(call), None)
         if answer is False or (call.outcome_seq and isinstance(answer, str)):
             replay.outdated.add_reply(self._asked_seq(call))
         else:
@@ -108,6 +116,20 @@ class Asking:
         if call.own_id:
             self._warn_if_reused(call, call.own_id)
         return answer, await replay.outdated.is_answer_outdated(call, results_before)
+
+    async def warn_of_late_answers(self) -> None:
+        """At a workflow's end, warn if a question has got an answer after the code had stopped waiting for it."""
+        for question_id in [*self._expired][-_LATE_QUESTIONS:] if self.people else ():
+            with outside_runs(), suppress(TimeoutError, NotFound):
+                await cast("Questions", self.people).wait(self._agent[1], question_id, 0)
+                self._replay.notes.warn(
+                    "a person has answered a question after its timeout, and the run hasn't used that answer. Check "
+                    "whether it has done what that person wanted. To wait again, ask the same question again"
+                )
+                return
+
+    def _id_of(self, call: Call) -> str:
+        return call.own_id or id_in_workflow(self._token, call.name)
 
     def _warn_if_reused(self, call: Call, own_id: str) -> None:
         is_same_question = self._last_digests.get(own_id) == call.digest
@@ -120,7 +142,7 @@ class Asking:
 
     def _asked_seq(self, call: Call) -> int:
         """Return where an earlier execution has asked a question, or 0."""
-        question_id = call.own_id or id_in_workflow(self._token, call.name)
+        question_id = self._id_of(call)
         retries, owner = self._replay.retries, call.key if call.own_id else ""
         keys = [asked_key(question_id, retries), *(asked_key(question_id, each, owner) for each in range(retries))]
         notes = (self._replay.notes.get(ASKED, key) for key in keys)

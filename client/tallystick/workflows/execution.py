@@ -411,6 +411,7 @@ class Execution:
                 self.cancellation.warn_if_outrun()
                 await self._replay.divergence.warn_of_unasked(scope)
                 await self._replay.outdated.check_end(scope, has_result=result is not None)
+            await scope.run.asking.warn_of_late_answers()
             if test := UNDER_TEST.get():
                 test.results[self.agent[1], self.id] = result
             return workflow_pb2.RUN_STATUS_DONE, self._workflow.types.result_json(result)

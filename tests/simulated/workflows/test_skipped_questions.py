@@ -540,3 +540,24 @@ async def test_a_reworded_question_does_not_hold_its_reminders(cluster, client, 
         happened[0] = "Shall we pay?"
         assert await run.result(timeout_s=2000) is False
     assert happened[1:] == ["reminder"] * 5
+
+
+@tallystick.workflow(strict=True)
+async def waits_for_veto(agent, asks_again):
+    with suppress(TimeoutError):
+        await agent.ask("Pay?", timeout_s=60)
+    await agent.receive()
+    return asks_again and await agent.ask("Pay?")
+
+
+@pytest.mark.parametrize(("answers", "asks_again"), [(True, False), (True, True), (False, False)])
+@simulated()
+async def test_a_run_warns_if_it_has_not_used_a_late_answer(cluster, client, answers, asks_again):
+    async with client.worker(waits_for_veto):
+        run = await client.agent("a").start(waits_for_veto, asks_again)
+        await cluster.sleep(100)
+        if answers:
+            await client.answer(await anext(client.questions()), value=False)
+        await client.agent("a").send("end")
+        await run.result(timeout_s=60)
+    assert ["after its timeout" in each for each in (await run.info()).warnings] == [True] * (answers > asks_again)
