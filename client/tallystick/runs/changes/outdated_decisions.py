@@ -712,8 +712,8 @@ class OutdatedDecisions:
         if steps := await self._after_other_tasks(changed):
             self._notes.warn(
                 f"a call of {steps[0].label} was added, removed or changed before a question that this run had already "
-                "asked, and the run has used the answer. That is right if the question shows everything that the "
-                "person approves. Otherwise, check what the run has done next"
+                "asked. Its answer still fits if the question shows everything that the person approves. Otherwise, "
+                "check what the run does with that answer"
             )
 
     async def _asks_again(self, question: Call, replaced: StoredCall) -> bool:
