@@ -1891,7 +1891,7 @@ class SyncAgent:
             as_type: Return the answer as this type, such as a Pydantic model. It is also the default `response_schema`.
             timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. After a
                 timeout, the question stays open, and a replay of the run gets the same timeout. A late answer counts
-                only if the code asks the same question again. Otherwise, a workflow warns of it at its end.
+                only if the code asks the same question again. Otherwise, the worker logs it when the run ends.
 
         Returns:
             `True` or `False`, a JSON value that fits `response_schema`, or a value of `as_type`.

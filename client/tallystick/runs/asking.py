@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -29,6 +30,8 @@ _ID_CHARS: Final = 10
 _LATE_QUESTIONS: Final = 20
 """At its end, a run looks for late answers to this many of its newest expired questions."""
 _OWN_IDS_KEY: Final = digest_of(["own ids"])
+
+logger = logging.getLogger(__name__)
 
 
 class Asking:
@@ -118,15 +121,16 @@ class Asking:
         return answer, await replay.outdated.is_answer_outdated(call, results_before)
 
     async def warn_of_late_answers(self) -> None:
-        """At a workflow's end, warn if a question has got an answer after the code had stopped waiting for it."""
+        """At a workflow's end, log the questions that have got an answer after the code had stopped waiting."""
         for question_id in [*self._expired][-_LATE_QUESTIONS:] if self.people else ():
             with outside_runs(), suppress(TimeoutError, NotFound):
                 await cast("Questions", self.people).wait(self._agent[1], question_id, 0)
-                self._replay.notes.warn(
-                    "a person has answered a question after its timeout, and the run hasn't used that answer. Check "
-                    "whether it has done what that person wanted. To wait again, ask the same question again"
+                logger.warning(
+                    "question %s of agent %s was answered after its timeout, and the run hasn't used that answer. "
+                    "Check whether it has done what that person wanted. To wait longer, ask the same question again",
+                    question_id,
+                    self._agent[1],
                 )
-                return
 
     def _id_of(self, call: Call) -> str:
         return call.own_id or id_in_workflow(self._token, call.name)

@@ -552,7 +552,7 @@ async def waits_for_veto(agent, asks_again):
 
 @pytest.mark.parametrize(("answers", "asks_again"), [(True, False), (True, True), (False, False)])
 @simulated()
-async def test_a_run_warns_if_it_has_not_used_a_late_answer(cluster, client, answers, asks_again):
+async def test_the_worker_logs_a_late_answer_that_the_run_has_not_used(cluster, client, caplog, answers, asks_again):
     async with client.worker(waits_for_veto):
         run = await client.agent("a").start(waits_for_veto, asks_again)
         await cluster.sleep(100)
@@ -560,4 +560,4 @@ async def test_a_run_warns_if_it_has_not_used_a_late_answer(cluster, client, ans
             await client.answer(await anext(client.questions()), value=False)
         await client.agent("a").send("end")
         await run.result(timeout_s=60)
-    assert ["after its timeout" in each for each in (await run.info()).warnings] == [True] * (answers > asks_again)
+    assert caplog.text.count("answered after its timeout") == (answers > asks_again)
