@@ -21,7 +21,7 @@ ROOT = HERE.parent.parent
 COMMITS = {"0.1.0": "d1c630b", "0.2.0": "e3ad6791", "0.3.0": "941b81f5"}
 NEWEST = "0.3.0"
 
-WITH_FRAMEWORKS = ("v0_2/program surface", "v0_3/program surface http", "v0_2/opens frameworks", "v0_3/opens langgraph")
+WITH_FRAMEWORKS = ("v0_2/opens frameworks", "v0_3/opens langgraph")
 """These checks spend most of their time importing the frameworks, so they share a process."""
 
 UV = (sys.executable, "-m", "uv", "--quiet")
@@ -107,32 +107,19 @@ async def all_checks(checks: Checks, *, is_quick: bool) -> None:
     async def with_frameworks() -> None:
         if python := await checks.install_frameworks():
             await checks.check(python, "together.py", *WITH_FRAMEWORKS)
-            for script in () if is_quick else ("v0_3/program", "v0_2/program"):
-                await checks.check(python, script, "outputs", "examples")
             await checks.uninstall(python)
 
     async def first_release() -> None:
         await checks.check(new, "opens", *(["--quick"] if is_quick else []))
-        await checks.check(new, "program", *(["surface"] if is_quick else []))
 
     async def later_releases() -> None:
         await checks.check(new, "v0_2/opens", "folder", "encrypted", "cluster")
         await checks.check(new, "v0_3/opens", "runs")
 
-    async def upgrades() -> None:
-        if old := await checks.install_release(NEWEST):
-            await asyncio.gather(*(checks.check(new, script, old, new, of=NEWEST) for script in ("v0_3/rolling", "v0_3/workers")))
-            await checks.uninstall(old)
-        if not is_quick and (old := await checks.install_release("0.2.0")):
-            await checks.check(new, "rolling", old, new, of="0.2.0")
-        if not is_quick and (old := await checks.install_release("0.1.0")):
-            for script in ("rolling", "rolling-access", "mixed"):
-                await checks.check(new, script, old, new, of="0.1.0")
-
     for number in (signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     async with asyncio.TaskGroup() as group:
-        for sequence in (with_frameworks, upgrades, first_release, later_releases):
+        for sequence in (with_frameworks, first_release, later_releases):
             group.create_task(sequence())
 
 

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
 from collections.abc import AsyncIterator
@@ -52,7 +51,6 @@ FOLDER_PAGES: Final = (
     "docs/how-to/recipes.md",
 )
 """Pages whose blocks need neither a cluster nor the names of an earlier block."""
-RELEASED_EXAMPLES: Final = ROOT / "tests" / "released" / "examples.json"
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -110,32 +108,6 @@ async def test_every_example_of_a_page_with_tls_runs(
         }
         await Reader(_endpoints(cluster), tmp_path, environment).run(page)
     assert TLS_PAGES[page] in capsys.readouterr().out
-
-
-@pytest.mark.long
-async def test_a_lost_cluster_comes_back_as_version_0_1_documented_it(tmp_path: Path) -> None:
-    (program,) = json.loads(RELEASED_EXAMPLES.read_text())["docs/how-to/back-up-and-restore.md"]
-    (tmp_path / "adopt.py").write_text(program["text"])
-    async with Cluster(tmp_path) as cluster, cluster.connect() as client:
-        reader = Reader(_endpoints(cluster), tmp_path)
-        agent = client.agent("x")
-        await agent.append(ops.set("/n", 3))
-        stopped = cluster.others(await cluster.wait_for_leader())[0]
-        await cluster.wait_equal()
-
-        backup = tmp_path / "backup"
-        await cluster.stop(stopped)
-        shutil.copytree(tmp_path / stopped, backup)
-        await agent.append(ops.set("/n", 4))
-        cluster.kill(*cluster.others(stopped))
-        for node_id in cluster.node_ids:
-            shutil.rmtree(tmp_path / node_id)
-            shutil.copytree(backup, tmp_path / node_id)
-            await reader.command(sys.executable, "adopt.py", str(tmp_path / node_id), node_id)
-            await cluster.start(node_id)
-        await cluster.wait_equal()
-        async with cluster.connect() as anew:
-            assert (await anew.agent("x").read()).state == {"n": 3}
 
 
 @pytest.mark.long

@@ -98,7 +98,7 @@ def _write_rules(nodes: SecureNodes) -> None:
 
 
 async def _write_logs(nodes: SecureNodes) -> None:
-    nodes.tallystick("member", "lead", "b")  # The leader writes the archive, and only an encrypted one encrypts it.
+    nodes.tallystick("member", "transfer-leadership", "b")  # The leader writes the archive, and only an encrypted one encrypts it.
     async with nodes.client("operator") as client:
         for number in range(20):
             await client.agent("planner/1").append(ops.append("/done", number))

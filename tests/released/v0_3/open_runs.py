@@ -138,7 +138,7 @@ async def use(folder: Path, found: Findings) -> None:
             found.see("runs: the workflows", await _workflows(client))
             equal(len({node["state_digest"] for node in nodes.wait(within_s=WITHIN_S)}), 1)
             await _deliver_late_edits(nodes, client, found)
-            nodes.tallystick("member", "lead", "c", check=False)  # It may lead already.
+            nodes.tallystick("member", "transfer-leadership", "c", check=False)  # It may lead already.
             equal(nodes.wait(within_s=WITHIN_S)[0]["leader_id"], "c")
             found.see("runs: the workflows", await _workflows(client))
 
