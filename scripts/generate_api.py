@@ -83,10 +83,10 @@ TOPICS: Final = (
     ),
     Topic(
         "leases",
-        "Leases and supervisors",
+        "Leases",
         "A lease lets one process at a time write to an agent, as [the guide](../../guides/lower-level.md) explains.",
-        "leases agents.supervisor",
-        "Lease supervise Supervisor",
+        "leases",
+        "Lease",
     ),
     Topic(
         "events",
@@ -142,8 +142,6 @@ PACKAGES: Final = ("", ".contexts", ".history", ".outbox", ".schemas", ".secrets
 """The public modules, below `tallystick`. A name is shown with the first module that has it."""
 RETURNED: Final = (
     "tallystick._model.causality.ComparedMutation",
-    "tallystick.agents.supervisor.AgentState",
-    "tallystick.agents.supervisor.SupervisedAgent",
     "tallystick.teams.transaction.TransactionPart",
     "tallystick.teams.values.PartAppended",
     "tallystick.teams.values.TeamMember",

@@ -135,8 +135,6 @@ if TYPE_CHECKING:
     from tallystick.agents.agent import Agent as Agent
     from tallystick.agents.append_stream import AppendStream as AppendStream
     from tallystick.agents.append_stream import PendingAppend as PendingAppend
-    from tallystick.agents.supervisor import Supervisor as Supervisor
-    from tallystick.agents.supervisor import supervise as supervise
     from tallystick.agents.timeline import Timeline as Timeline
     from tallystick.agents.timeline import TimelineCheckpoint as TimelineCheckpoint
     from tallystick.agents.timeline import TimelineFork as TimelineFork
@@ -239,7 +237,6 @@ _EXPORTS: Final = (
     ("tallystick.access", "Access AccessRules Caller"),
     ("tallystick.agents.agent", "Agent"),
     ("tallystick.agents.append_stream", "AppendStream PendingAppend"),
-    ("tallystick.agents.supervisor", "Supervisor supervise"),
     ("tallystick.agents.timeline", "Timeline TimelineCheckpoint TimelineFork TimelineLease TimelineSample"),
     ("tallystick.agents.timeline", "TimelineStep TimelineTurn"),
     ("tallystick.contexts.context", "Context"),

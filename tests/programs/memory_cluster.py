@@ -150,7 +150,7 @@ class _Namespace:
         start = {"steps": steps, "has_all_steps": True, "has_questions": has_questions, "seq": len(log.mutations)}
         start["has_no_lasting_steps"] = not log.lasting
         start["may_have_lasting_steps"] = bool(log.lasting) and not log.ends_run
-        return lease_pb2.AcquireLeaseResponse(lease=lease, may_defer_begins=True, run_start=start)
+        return lease_pb2.AcquireLeaseResponse(lease=lease, run_start=start)
 
     def ReleaseLease(self, _request):
         return lease_pb2.ReleaseLeaseResponse()
@@ -205,7 +205,7 @@ class _Namespace:
                 begun_seq=seq,
                 input_digest=request.input_digest,
             )
-        return step_pb2.BeginStepResponse(step=step, granted=is_granted, may_change_state=True)
+        return step_pb2.BeginStepResponse(step=step, granted=is_granted)
 
     def EndStep(self, request):
         if request.begins:
@@ -239,9 +239,17 @@ class _Namespace:
     def ListSteps(self, request):
         if request.HasField("lasting"):
             before_seq = request.lasting.before_seq or math.inf
-            steps = [step for step in self._log(request).lasting if step.begun_seq < before_seq][: request.limit]
-            return step_pb2.ListStepsResponse(steps=steps, more=len(steps) == request.limit, is_selected=True)
+            lasting = [step for step in self._log(request).lasting if step.begun_seq < before_seq]
+            steps = [step for step in lasting if step.begun_unix_ms >= request.lasting.since_unix_ms][: request.limit]
+            return step_pb2.ListStepsResponse(steps=steps, more=len(steps) == request.limit)
         steps = [step for name, step in sorted(self._log(request).steps.items()) if name > request.after]
+        if request.first_with:
+            first = (next((step for step in steps if step.name.startswith(each)), None) for each in request.first_with)
+            return step_pb2.ListStepsResponse(steps=[step for step in first if step is not None])
         if request.results_only:
             steps = [step for step in steps if step.status == step_pb2.STEP_STATUS_COMPLETED]
+        if request.as_lists:
+            page = steps[: request.limit]
+            names, results = [step.name for step in page], [step.result for step in page]
+            return step_pb2.ListStepsResponse(names=names, results=results, more=len(steps) > request.limit)
         return step_pb2.ListStepsResponse(steps=steps[: request.limit], more=len(steps) > request.limit)

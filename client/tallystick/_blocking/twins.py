@@ -1739,8 +1739,8 @@ class SyncAgent:
 
             client.agent("support").run(support, tickets)
 
-        A run holds the agent's lease, and waits without a time limit while another process has it. Under `supervise`,
-        or inside a `lease` block, the run uses the lease that is already held.
+        A run holds the agent's lease, and waits without a time limit while another process has it. Inside a `lease`
+        block, the run uses the lease that is already held.
 
         If the function is a `tallystick.workflow`, its run is stored as by `start`, and this process executes the run
         until it ends. The call continues an unended run that has the same arguments, or retries the newest run with
@@ -3154,10 +3154,6 @@ class SyncSteps:
         """
         return self._portal.run(self._inner.whole(text, timeout_s=timeout_s))
 
-    def failed(self, name: str, error: Exception) -> None:
-        """Record the exception that is raised for a failed step."""
-        self._inner.failed(name, error)
-
     def forget(self) -> None:
         """Discard the loaded results, for example after the agent was deleted."""
         self._inner.forget()
@@ -3864,7 +3860,7 @@ class SyncLease:
         finishes in the background.
 
         Args:
-            is_done: the agent's work is done, so supervisors that wait for the lease do not run the agent again.
+            is_done: the agent's work is done, so an overview doesn't show it as stopped.
 
         Raises:
             Unavailable, Undecided: no majority answered; the lease expires by itself.
@@ -3967,9 +3963,6 @@ class SyncRunHandle[ResultT]:
                 held.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
                 loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
-
-        Raises:
-            Unavailable: `BEHIND`, `descendants` is set and not all nodes are upgraded.
         """
         self._portal.run(self._inner.cancel(force=force, descendants=descendants))
 

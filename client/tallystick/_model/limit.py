@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from enum import Enum
@@ -28,9 +27,6 @@ PERMIT_THREAD_S: Final = 600
 
 PARKED_RUNS: Final = 1000
 """Runs that a worker keeps beyond its `concurrency` while they only wait for permits."""
-
-HAS_LIMITS: Final = threading.Event()
-"""Set once the program has declared a `Limit`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +74,6 @@ class Limit:
             raise _refused(self, "rate", "a rate to go with per_s, since its concurrency has no period")
         if self.rate is not None and not (_is_amount(self.rate) and self.rate * LIMIT_PERIOD_S >= self.per_s):
             raise _refused(self, "rate", "a rate of at least one a year")
-        HAS_LIMITS.set()
 
 
 @dataclass(frozen=True, slots=True)

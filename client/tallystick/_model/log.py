@@ -18,7 +18,6 @@ from tallystick._model.conversion import encode_object
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.names import MAIN as MAIN
-from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
 
@@ -104,7 +103,6 @@ class SeqRange:
     last: int
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Mutation:
     """One entry of a log, before it is appended. Create it with `Mutation.of` or `Mutation.event`.
@@ -157,7 +155,6 @@ class Mutation:
         return decode(self.payload_json)
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class DecidedMutation:
     """A committed mutation: an entry of an agent's log.
@@ -208,7 +205,6 @@ class DecidedMutation:
         return to_time(self.time_unix_ms)
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Appended:
     """The result of an append, whose mutations are on the disks of a majority.

@@ -9,7 +9,6 @@ from datetime import datetime
 
 from tallystick._model.json import to_time
 from tallystick._model.log import Revision
-from tallystick._model.pickled import reads_older_pickles
 
 
 class Activity(enum.StrEnum):
@@ -44,7 +43,6 @@ class StopReason(enum.StrEnum):
     the run of a workflow has failed."""
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class AgentSummary:
     """An agent in an overview.

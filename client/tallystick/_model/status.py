@@ -10,7 +10,6 @@ from typing import Final
 from tallystick._model.convert import revision
 from tallystick._model.fields import Fields
 from tallystick._model.log import Revision
-from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import TallystickError
 from tallystick.v1 import cluster_pb2
 
@@ -106,7 +105,6 @@ class RetentionStatus:
     failed_unix_ms: int
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
     """Status of a node. Indexes are those of the Raft log; `revision` is the last one that the node has applied.

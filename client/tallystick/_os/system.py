@@ -5,16 +5,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import signal
 import socket
 import struct
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    import asyncio
+from typing import Final
 
 IS_LINUX: Final = sys.platform == "linux"
 IS_MAC: Final = sys.platform == "darwin"
@@ -146,19 +142,3 @@ def _create_memory_file() -> int:
 def tcp_info(connection: socket.socket, size_bytes: int) -> bytes:
     """Return the start of Linux's `TCP_INFO`; nothing on other systems."""
     return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size_bytes) if IS_LINUX else b""
-
-
-@contextlib.contextmanager
-def on_signals(
-    loop: asyncio.AbstractEventLoop, signals: Sequence[signal.Signals], handle: Callable[[], None]
-) -> Iterator[None]:
-    """Call a function on the event loop at each of these signals, within the block."""
-    with contextlib.ExitStack() as handlers:
-        for each in signals:
-            if IS_WINDOWS:  # its event loops have no signal handlers
-                before = signal.signal(each, lambda *_: loop.call_soon_threadsafe(handle))
-                handlers.callback(signal.signal, each, before)
-            else:
-                loop.add_signal_handler(each, handle)
-                handlers.callback(loop.remove_signal_handler, each)
-        yield

@@ -990,8 +990,8 @@ class Agent:
 
             await client.agent("support").run(support, tickets)
 
-        A run holds the agent's lease, and waits without a time limit while another process has it. Under `supervise`,
-        or inside a `lease` block, the run uses the lease that is already held.
+        A run holds the agent's lease, and waits without a time limit while another process has it. Inside a `lease`
+        block, the run uses the lease that is already held.
 
         If the function is a `tallystick.workflow`, its run is stored as by `start`, and this process executes the run
         until it ends. The call continues an unended run that has the same arguments, or retries the newest run with
@@ -1084,9 +1084,6 @@ class Agent:
             if looks_like_reference(loaded):
                 loaded = await self._steps.whole(loaded, timeout_s=timeout_s)
             return await self._steps.results.restored(loaded, timeout_s)
-        if name in self._steps.retries:
-            self._steps.retries.remove(name)
-            on_failed = "retry"
         wanted = None if change is None else StepChange(change, schema_version, expected_seq)
         background, block = self._calls.background, self._fence.renewed_while_blocked
         rules = StepPolicy(on_ambiguous, on_failed, cause, timeout_s, background, self.name, wanted, block)

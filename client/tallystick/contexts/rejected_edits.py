@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from tallystick._model.pickled import reads_older_pickles
 from tallystick.contexts.changes import Change
 from tallystick.contexts.limits import REFUSED_BYTES, REFUSED_EDITS
 from tallystick.contexts.store import RefusedRow, Store
@@ -17,7 +16,6 @@ from tallystick.errors import TallystickError
 _ALL: Final = 2**63 - 1
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Refusal:
     """An edit that was refused. It is not part of the document, unless it `may_be_stored`.

@@ -32,7 +32,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.identity import EDIT_CONTEXT, READ_CONTEXT
 from tallystick.runs.notes import EDIT, Note, Notes
 from tallystick.runs.pitfalls import differing, warn_once
-from tallystick.runs.retry import is_ordinary, mark_ordinary, refused_by_older_nodes
+from tallystick.runs.retry import is_ordinary, mark_ordinary
 from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.threads import POOL_TASK
@@ -248,8 +248,7 @@ class RunEdits:
     @asynccontextmanager
     async def _turn(self, name: str) -> AsyncGenerator[None]:
         async with self._calls.running_steps.hold((EDIT, name)):
-            with refused_by_older_nodes("reading or editing a context in a workflow"):
-                yield
+            yield
 
     def _take_replica(self, name: str) -> RunReplica:
         return self._replicas.pop(name, None) or RunReplica(self._calls, self._ref(name))

@@ -94,12 +94,9 @@ class Lease:
         self._is_lost = False
         self._over = asyncio.Event()
         self._keeping: asyncio.Task[None] | None = None
-        self._may_defer_begins, self._effect_seed = False, ""
+        self._effect_seed = ""
         self._run_prefix = ""
         self._run_start: lease_pb2.RunStart | None = None
-        self.seen_epoch: int | None = None
-        """An epoch during which a supervisor waited for the lease, or 0; None: no supervisor. If a holder released the
-        lease as done since then, acquiring it raises `Conflict` (`LEASE_DONE`)."""
 
     async def __aenter__(self) -> Self:
         if self._info is not None:
@@ -194,9 +191,7 @@ class Lease:
             self._effect_seed,
         )
 
-    def _deferring_s(self) -> float | None:
-        if not self._may_defer_begins:
-            return None
+    def _deferring_s(self) -> float:
         # An overdue renewal can run while the begin is stored. A step that blocks the loop would hold it back.
         remaining_s = self.remaining_s
         return remaining_s if remaining_s > self._ttl_s / 2 else 0.0
@@ -274,7 +269,7 @@ class Lease:
         finishes in the background.
 
         Args:
-            is_done: the agent's work is done, so supervisors that wait for the lease do not run the agent again.
+            is_done: the agent's work is done, so an overview doesn't show it as stopped.
 
         Raises:
             Unavailable, Undecided: no majority answered; the lease expires by itself.
@@ -329,7 +324,6 @@ class Lease:
             holder=self._holder,
             ttl_ms=round(min(self._ttl_s * 1000, 2**53)),  # fits the field; the node names its limit
             actor=self._actor,
-            seen_epoch=self.seen_epoch or 0,
             run_prefix=self._run_prefix,
         )
         await self._calls.background.settle(self._ref.agent)  # an earlier release may unlock the same holder name
@@ -347,8 +341,6 @@ class Lease:
             except Conflict as held:
                 if held.reason is not Reason.LEASE_HELD:
                     raise
-                if self.seen_epoch == 0:
-                    self.seen_epoch = request.seen_epoch = int(held.metadata["epoch"])
                 abandoned = _AbandonedLease(self._leases, self._ref, held, self._actor)
                 if not await abandoned.release() and not await self._wait_free(deadline_s - clock(), abandoned):
                     raise
@@ -358,7 +350,7 @@ class Lease:
             ends_s = sent_s + info.ttl_ms / 1000
             if ends_s > clock() or clock() >= deadline_s:  # else the answer came too late for the lease to be usable
                 self._info, self._ttl_s, self._confirmed_s = info, info.ttl_ms / 1000, sent_s
-                self._may_defer_begins, self._effect_seed = answer.may_defer_begins, answer.effect_seed
+                self._effect_seed = answer.effect_seed
                 self._run_start = answer.run_start if answer.HasField("run_start") else None
                 return
 
@@ -520,7 +512,6 @@ class ClaimedLease(Lease):
         held = lease_pb2.LeaseInfo(agent=ref, epoch=epoch, holder=holder, change=lease_pb2.LEASE_CHANGE_ACQUIRED)
         self._info, self._confirmed_s = convert.lease_info(held), sent_s
         self._has_ended = False
-        self._may_defer_begins = True  # It came with the same peer version as workflows.
         self._keep()
         # The fence keeps it for good, so that code which outlives the run cannot write without a lease.
         fence.take(self, self._upkeep())

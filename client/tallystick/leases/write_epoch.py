@@ -52,7 +52,7 @@ class Upkeep(NamedTuple):
         acquire_again: called after a refused write, which is then repeated. Only runs and pauses have it.
         raise_epoch: replaces the lease by one with the next epoch, or raises `StaleOwner`.
         deferring_s: returns for how many more seconds a step may run before its begin is stored. That is what is left
-            of the lease, or 0 if its renewal is overdue, or None if not all nodes support it.
+            of the lease, or 0 if its renewal is overdue.
         effect_seed: as in `AcquireLeaseResponse`.
     """
 
@@ -60,7 +60,7 @@ class Upkeep(NamedTuple):
     renew_in_step: Callable[[str], AbstractContextManager[object]] = nullcontext
     acquire_again: AcquireAgain | None = None
     raise_epoch: Callable[[], Awaitable[None]] | None = None
-    deferring_s: Callable[[], float | None] = lambda: None
+    deferring_s: Callable[[], float] = lambda: 0.0
     effect_seed: str = ""
 
 
@@ -188,9 +188,9 @@ class WriteEpoch:
         """The seed that came with the lease, or ""."""
         return self._upkeep.effect_seed
 
-    def deferring_s(self) -> float | None:
+    def deferring_s(self) -> float:
         """Return for how many more seconds a step may run before its begin is stored. See `Upkeep`."""
-        return self._upkeep.deferring_s() if self.is_held else None
+        return self._upkeep.deferring_s() if self.is_held else 0.0
 
     async def raise_epoch(self) -> None:
         """Continue under the next epoch, so that the nodes refuse all writes that are still on their way.

@@ -17,14 +17,14 @@ from typing import Final, Literal, NamedTuple, TypeAlias, cast
 from tallystick._inspection.stacks import callers
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.shaped import decode_result, encode_result
-from tallystick._model.step_names import is_bookkeeping, readable_name
+from tallystick._model.step_names import readable_name
 from tallystick._rpc.cancellation import Background
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
 from tallystick.runs.identity import without_partial
 from tallystick.runs.step_function import StepFunction
 from tallystick.runs.step_values import Happened, Step, StepError, StepStatus
-from tallystick.runs.steps import BegunStep, StepChange, Steps, nodes_too_old
+from tallystick.runs.steps import BegunStep, StepChange, Steps
 
 type Effect = Callable[..., "JSONLike | Awaitable[JSONLike]"]
 """A function that runs the side effect and returns JSON. If it has a parameter `effect_key`, it gets the step's key."""
@@ -133,11 +133,13 @@ async def _start_step(steps: Steps, name: str, before: Step | None, policy: Step
     request = steps.begin(name, retry_of=retry_of, cause=policy.cause, timeout_s=policy.timeout_s)
     # If the caller is cancelled meanwhile, the step is recorded as failed, and the next call starts it again.
     begun = await policy.background.finish(request, not_begun, policy.agent)
-    if policy.change is not None and begun.step.status is not StepStatus.COMPLETED:
-        problem = policy.change.refusal or (None if begun.may_change_state else nodes_too_old())
-        if problem is not None:
-            await not_begun(begun)
-            raise problem
+    if (
+        policy.change is not None
+        and policy.change.refusal is not None
+        and begun.step.status is not StepStatus.COMPLETED
+    ):
+        await not_begun(begun)
+        raise policy.change.refusal
     return begun
 
 
@@ -148,9 +150,7 @@ async def _resolve_started(steps: Steps, begun: BegunStep, policy: StepPolicy) -
         return begun
     if step.status is StepStatus.FAILED:
         if policy.refuses(step):
-            error = _failed_error(step)
-            steps.failed(step.name, error)
-            raise error
+            raise _failed_error(step)
     elif policy.on_ambiguous == "raise":
         raise _ambiguous_error(step)
     elif policy.on_ambiguous == "fail":
@@ -192,7 +192,6 @@ async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepP
         result = await _call_effect(call, step, policy)
     except Exception as error:  # A cancellation is not recorded, since nobody knows whether the effect happened.
         await _record_failure(steps, step, error, policy)
-        steps.failed(step.name, error)
         raise
     try:
         text = steps.results.text(result)
@@ -202,7 +201,6 @@ async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepP
         raise
     if refusal is not None:
         raise refusal
-    steps.completions += not is_bookkeeping(step.name)  # a supervisor must not take a noted failure for progress
     return text  # The result passes through JSON, so a resumed program gets an equal one.
 
 

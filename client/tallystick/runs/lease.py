@@ -37,7 +37,7 @@ class RunLease:
 
     Attributes:
         prefix: that of the names of the run's steps. If it is set, `start` comes with the lease.
-        start: what the run must know; None before the lease is acquired, and from an older node.
+        start: what the run must know; None before the lease is acquired, and without a `prefix`.
     """
 
     def __init__(self, writer: StepRequests, ttl_s: float) -> None:

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol, cast
 
 from tallystick._model.json import JSON
 from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
-from tallystick._model.step_names import is_bookkeeping
 from tallystick.errors import Compacted, Invalid, NotFound, Reason, Refused, TallystickError
 from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure, warn_of_wait
 from tallystick.runs.identity import ONCE
@@ -219,7 +218,6 @@ class AgentLog:
                 if error.reason not in _NOT_OURS:
                     raise
             else:
-                self._steps.completions += 1
                 return request.epoch if releases_lease else 0
         await self._store_again(name, None, "")
         return 0
@@ -237,8 +235,8 @@ class AgentLog:
         shown: Mapping[str, JSON] | None = None,
     ) -> JSON:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
-        writer, is_supported = self._writer, self.fence.deferring_s() is not None
-        preview = preview_of(shown, writer.calls.guard) if shown and writer.calls.has_previews and is_supported else ""
+        writer = self._writer
+        preview = preview_of(shown, writer.calls.guard) if shown and writer.calls.has_previews else ""
         with writer.adding(name, StepExtras(preview)) if preview else nullcontext():
             if self._note_attempt(name) and may_defer:
                 return await self._in_one_commit(name, lambda: effect(""), cause)
@@ -251,7 +249,7 @@ class AgentLog:
                 with writer.adding(name, StepExtras(preview, event, last_seq, where if name.startswith(ONCE) else "")):
                     return await self._in_two_commits(name, effect, repeats, change, f"{where} {cause}".rstrip())
 
-            last_seq = writer.likely_seq() if is_supported else None
+            last_seq = writer.likely_seq()
             if last_seq is not None and (call := self._arguments.with_begin(name, arguments, last_seq)):
                 with suppress(LogHasMovedError):
                     return await after_arguments(call[1], call[0], last_seq)
@@ -263,7 +261,7 @@ class AgentLog:
             return False
         is_first = name not in self._begun
         self._begun.add(name)
-        return is_first and (self.fence.deferring_s() or 0) > BEGIN_AFTER_S and not self._writer.calls.closed
+        return is_first and self.fence.deferring_s() > BEGIN_AFTER_S and not self._writer.calls.closed
 
     async def _in_one_commit(self, name: str, effect: Callable[[], Awaitable[JSON]], cause: str) -> JSON:
         """Make an attempt whose begin is deferred. It returns and raises what `Agent.step` would."""
@@ -277,7 +275,6 @@ class AgentLog:
                     result = await begin.during(effect())
                 except Exception as error:
                     await self._fail(begin, error, error)
-                    self._steps.failed(name, error)
                     raise
                 return await self._complete(begin, result)
 
@@ -291,7 +288,6 @@ class AgentLog:
                 return await self._store_again(begin.name, result, begin.cause)
             await self._fail(begin, error, not_stored(begin.name, error))
             raise
-        self._steps.completions += not is_bookkeeping(begin.name)
         return await results.restored(text)  # It has passed through JSON, as a kept one has.
 
     async def _fail(self, begin: DeferredBegin, error: Exception, reason: StepError | Exception) -> None:
@@ -311,8 +307,6 @@ class AgentLog:
     async def _in_two_commits(
         self, name: str, effect: Effect, repeats: bool, change: Change | None, cause: str
     ) -> JSON:
-        if not repeats:
-            self._steps.retries.discard(name)  # a supervisor would let it run again
         policy: Literal["retry", "raise"] = "retry" if repeats else "raise"
 
         async def operations(_: JSON) -> Sequence[Operation]:
@@ -363,16 +357,15 @@ class AgentLog:
     async def lasting_steps(self, since_unix_ms: int) -> AsyncGenerator[Sequence[step_pb2.StepInfo]]:
         """Yield pages of the attempts at steps that outlive their runs, the newest first. No page is empty."""
         wanted = step_pb2.LastingSteps(since_unix_ms=since_unix_ms)
-        request = step_pb2.ListStepsRequest(lasting=wanted, after=name_before(ONCE), limit=_FIRST_PAGE)
+        request = step_pb2.ListStepsRequest(lasting=wanted, limit=_FIRST_PAGE)
         while True:
             page = await self._list(request)
-            # An older node lists the steps with `once_per` by name.
-            steps = [each for each in page.steps if page.is_selected or each.name.startswith(ONCE)]
-            if recent := [each for each in steps if each.begun_unix_ms >= since_unix_ms]:
-                yield recent
-            if not (page.more and steps) or len(steps) < len(page.steps):
+            if not page.steps:
                 return
-            request.lasting.before_seq, request.after = steps[-1].begun_seq, steps[-1].name
+            yield page.steps
+            if not page.more:
+                return
+            request.lasting.before_seq = page.steps[-1].begun_seq
             request.limit = min(PAGE, 4 * request.limit)
 
     async def epoch_of(self, name: str) -> int:
@@ -381,14 +374,14 @@ class AgentLog:
         return page.steps[0].epoch if page.steps else 0
 
     async def used_prefixes(self, prefixes: Sequence[str]) -> list[str]:
-        """Return those prefixes that the name of a step has. With an older node, return them all."""
+        """Return those prefixes that the name of a step has."""
         page = await self._list(step_pb2.ListStepsRequest(first_with=prefixes, limit=1))
-        return [each for each in prefixes if not page.is_selected or any(at.name.startswith(each) for at in page.steps)]
+        return [each for each in prefixes if any(at.name.startswith(each) for at in page.steps)]
 
     async def first_mark(self, prefix: str) -> bytes:
         """Return the `input_digest` of the first step whose name has this prefix, or b"" if none is known."""
         page = await self._list(step_pb2.ListStepsRequest(first_with=[prefix], limit=1))
-        if not (page.is_selected and page.steps):
+        if not page.steps:
             return b""
         only_that = step_pb2.LastingSteps(before_seq=page.steps[0].begun_seq + 1)  # Only this listing has the digests.
         page = await self._list(step_pb2.ListStepsRequest(lasting=only_that, limit=1))

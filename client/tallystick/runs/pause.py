@@ -7,7 +7,7 @@ Both sides signal by leases of reserved names, which need no agent and end with 
                                     epochs of the request and of the agent's lease
 
 The run keeps renewing the agent's lease, and the pause writes with its epoch. If the lease were released, a waiting
-supervisor or run could acquire it first, and the paused run could not continue.
+run could acquire it first, and the paused run could not continue.
 
 Only if a pause runs out does the run take a new epoch, since a write of the pause may still be on its way. For the same
 reason, a pause with a write that got no answer is left to run out.
@@ -39,7 +39,7 @@ from tallystick.runs.lease import holder_name, place_of
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, workflow_pb2
 
 POLL_S: Final = 1.0
-"""Time after which a run begins to watch for a pause, so short runs never do. It polls older nodes this often."""
+"""Time after which a run begins to watch for a pause, so short runs never do."""
 
 _WAITING_POLL_S: Final = 0.1
 """The interval while one side waits for the other."""
@@ -79,7 +79,7 @@ class PauseLeases:
         return convert.lease_info(found.lease)
 
     async def wait_until_asked(self) -> None:
-        """Return once a pause is asked for. An older node raises `Refused`."""
+        """Return once a pause is asked for."""
         request = workflow_pb2.WatchPauseRequest(agent=self.asked)
         stream = follow(self.calls, lambda node: node.workflows.WatchPause, request, workflow_pb2.WatchPauseResponse)
         async with aclosing(stream) as news:

@@ -530,7 +530,7 @@ class Questions:
         self, agent: str | None, timeout_s: float | None, limit: int | None = None, prefix: str = "", *, holds: bool
     ) -> list[Question]:
         found = []
-        # An older node ignores the prefix, so the oldest of its names may belong to other agents.
+        # A node need not apply the prefix, so the oldest of its names may belong to other agents.
         names = (
             self._oldest_names(agent, timeout_s, limit, holds=holds)
             if limit and not prefix

@@ -12,8 +12,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, final
 
 from tallystick._frameworks import is_signal
-from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
-from tallystick.errors import TallystickError, Unavailable
+from tallystick.errors import TallystickError
 from tallystick.runs.http_errors import retry_after_s
 
 if TYPE_CHECKING:
@@ -155,19 +154,6 @@ def mark_ordinary(error: TallystickError) -> None:
 def is_ordinary(error: TallystickError) -> bool:
     """Return whether an error has that mark."""
     return _ORDINARY in vars(error)
-
-
-@contextmanager
-def refused_by_older_nodes(what: str) -> Iterator[None]:
-    """Give the run's code the error that the nodes are too old, since no other attempt or worker would do better."""
-    try:
-        with needs_upgraded_nodes(what):
-            yield
-    except Unavailable as error:
-        if needs_upgrade(error):
-            mark_ordinary(error)
-            mark_final(error)
-        raise
 
 
 @contextmanager

@@ -12,7 +12,6 @@ from tallystick._model import convert
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, JSONLike, PayloadRef, decode, to_time
 from tallystick._model.log import Revision
-from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import Corrupt
 from tallystick.runs.large_results import payload_reference
 from tallystick.v1 import step_pb2
@@ -53,7 +52,6 @@ class StepError:
         return cls(_truncate(kind, _ERROR_TYPE_BYTES), _truncate(redact(text), ERROR_BYTES))
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Step:
     """The newest attempt at a step.

@@ -17,10 +17,9 @@ from typing import Final, TypeAlias
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Operation
-from tallystick._model.pickled import reads_older_pickles
 from tallystick._rpc.calls import Method
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Unavailable
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.large_results import LargeResults
@@ -36,9 +35,6 @@ PREFIX_PAGE: Final = 100
 
 LOADED_BYTES: Final = 64 * 1024 * 1024
 """Maximum size of the results that `load` keeps in memory."""
-
-FAILURES: Final = 1000
-"""Maximum number of failed steps that a supervisor can retry."""
 
 _NAME_CHARS: Final = 200
 _ALPHABET: Final = "-./0123456789:@ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz"
@@ -56,7 +52,6 @@ type Migrate = Callable[[Mutation, int | None, float | None], Awaitable[int | No
 """Migrates the state for a mutation with an `expected_seq`, within `timeout_s`, and returns the new `expected_seq`."""
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class BegunStep:
     """The answer to `begin`: the step, and whether the caller may run its side effect.
@@ -64,12 +59,10 @@ class BegunStep:
     Attributes:
         is_granted: this call started the attempt, so its caller runs the side effect. Otherwise the step is completed,
             failed, or was started by another call and has no recorded result.
-        may_change_state: `complete` can change the state, since all nodes have this version.
     """
 
     step: Step
     is_granted: bool
-    may_change_state: bool = False
 
     @property
     def is_ambiguous(self) -> bool:
@@ -92,12 +85,6 @@ class Steps:
         self.results = LargeResults(payloads, writer.calls.guard)
         self.changes = StepChanges(writer, self.results, migrate)
         self.kept_state = writer.kept_state
-        self.failures: dict[str, Exception] = {}
-        """Exceptions that `Agent.step` raised for failed steps, by step, at most `FAILURES`."""
-        self.completions = 0
-        """Number of steps whose effect `Agent.step` has run and recorded."""
-        self.retries: set[str] = set()
-        """Steps that `Agent.step` starts again once after a failure, whatever `on_failed` says."""
 
     async def begin(
         self,
@@ -127,7 +114,7 @@ class Steps:
         request = step_pb2.BeginStepRequest(name=name, retry_of=retry_of, input_digest=input_digest, cause=cause)
         answer = await self._writer.write(lambda node: node.steps.BeginStep, request, timeout_s, idempotency_key)
         step = await self._load_result(step_of(answer.step), timeout_s)
-        return BegunStep(step, answer.granted, answer.may_change_state)
+        return BegunStep(step, answer.granted)
 
     async def complete(
         self,
@@ -276,11 +263,6 @@ class Steps:
         """
         return await self.results.load(text, timeout_s)
 
-    def failed(self, name: str, error: Exception) -> None:
-        """Record the exception that is raised for a failed step."""
-        if len(self.failures) < FAILURES:
-            self.failures[name] = error
-
     def forget(self) -> None:
         """Discard the loaded results, for example after the agent was deleted."""
         self._writer.loaded = {}
@@ -370,10 +352,7 @@ def name_before(prefix: str) -> str:
 
 def _results_in(page: step_pb2.ListStepsResponse) -> dict[str, bytes]:
     """Return the results of the completed steps in a page by name."""
-    if page.names:
-        return dict(zip(page.names[:], page.results[:], strict=True))  # slices are faster than iterators
-    # from an older node
-    return {each.name: each.result for each in page.steps if each.status == step_pb2.STEP_STATUS_COMPLETED}
+    return dict(zip(page.names[:], page.results[:], strict=True))  # slices are faster than iterators
 
 
 class LogHasMovedError(Conflict):
@@ -670,18 +649,8 @@ class StepChanges:
         request.name, request.attempt = step
         request.result = await self._results.store(result, timeout_s)
         request.cause = cause
-        try:
-            answer = await self._writer.write(lambda node: node.steps.CompleteStep, request, timeout_s, idempotency_key)
-        except TallystickError as error:
-            if error.metadata.get("grpc_status") == "UNIMPLEMENTED":
-                raise nodes_too_old() from None
-            raise
+        answer = await self._writer.write(lambda node: node.steps.CompleteStep, request, timeout_s, idempotency_key)
         return step_of(answer.step)
-
-
-def nodes_too_old() -> Unavailable:
-    """Return the error for a change that some nodes cannot read."""
-    return Unavailable("a step can change the state only once all nodes are upgraded", reason=Reason.BEHIND)
 
 
 def _describe(operations: Sequence[Operation], refusal: Exception, redact: Callable[[str], str]) -> bytes:

@@ -13,7 +13,6 @@ from tallystick._model.cursor import Cursor
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.log import Revision
-from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import Corrupt
 from tallystick.v1 import team_pb2
 
@@ -102,7 +101,6 @@ class PartAppended:
     revision: Revision
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Transacted:
     """The result of a committed transaction: one part for each log that it appended to, in order.

@@ -17,10 +17,8 @@ from typing import Any, Final, NoReturn, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import decode
-from tallystick._model.limit import HAS_LIMITS
 from tallystick._rpc.calls import REFUSE_WRITE
-from tallystick._rpc.older_nodes import needs_upgrade, upgrade_needed
-from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
+from tallystick.errors import Denied, Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.changes.candidates import APPROVAL, is_adapters_marker, is_of_program, is_unmarked_effect
@@ -97,20 +95,7 @@ class Checker:
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)
-        await self._check_nodes()  # Only now, since a replay may have declared a limit.
         return [result for name in names if (result := results[name]) is not None]
-
-    async def _check_nodes(self) -> None:
-        """Refuse code with limits or budgets unless all nodes know them. Both came with the same version."""
-        if HAS_LIMITS.is_set() or any(each.budget_text for each in self.workflows):
-            try:
-                with suppress(Denied):  # The question needs the right to write, which a check doesn't.
-                    await self.store.check_run_options()
-            except Unavailable as error:
-                if not needs_upgrade(error):
-                    raise
-                text = "this code declares a limit or a budget, which works only once all nodes are upgraded"
-                raise upgrade_needed(text, error.advice) from error
 
     async def _check(self, agent: str, run_id: str) -> RunCheck | None:
         """Workers continue meanwhile. So a run that seems changed is read again, unless it has stood still."""

@@ -10,20 +10,16 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from tallystick import ops
 from tallystick._model.json import JSON, JSONLike, pointer
 from tallystick._model.log import Appended, Consistency, Operation, Snapshot
-from tallystick._model.pickled import reads_older_pickles
 from tallystick._rpc.call_limits import RUNS_READ
-from tallystick._rpc.older_nodes import needs_upgrade
-from tallystick.errors import Conflict, Invalid, NotFound, Overloaded, Reason, Unavailable
+from tallystick.errors import Conflict, Invalid, Overloaded, Reason
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.values import STATUSES
 
 MARGIN_S: Final = 5.0
 """Clock difference between two machines up to which they never hold a claim at once, in seconds."""
@@ -68,7 +64,6 @@ class ClaimingRun(NamedTuple):
     retries: int
 
 
-@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class ClaimInfo:
     """A claim as stored in the log.
@@ -173,16 +168,7 @@ async def _of_ended_runs(claims: Iterable[ClaimInfo], store: WorkflowStore | Non
 
 async def _retries_if_open(runs: Sequence[ClaimingRun], store: WorkflowStore) -> dict[int, int]:
     request = workflow_pb2.FindOpenRunsRequest(namespace=store.namespace, numbers=[run.number for run in runs])
-    try:
-        return dict((await store.read(lambda stub: stub.FindOpenRuns, request)).retries)
-    except Unavailable as error:
-        if not needs_upgrade(error):
-            raise
-    found = []
-    for run in runs:  # On an older node, this needs the right to read the runs' agents.
-        with suppress(NotFound):
-            found.append((await store.get(run.agent, run.id, is_brief=True)).run)
-    return {run.number: run.retries for run in found if not STATUSES[run.status].has_ended}
+    return dict((await store.read(lambda stub: stub.FindOpenRuns, request)).retries)
 
 
 def entry(info: ClaimInfo) -> Operation:

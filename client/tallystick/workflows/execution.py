@@ -570,7 +570,7 @@ class Execution:
 
     @asynccontextmanager
     async def _storing_question(self, question: Question) -> AsyncGenerator[None]:
-        """Older nodes store the question of an erased run, and all nodes that of an ended one, so look twice."""
+        """The nodes store the question of a run that has ended too, so look twice."""
         if not await self._is_gone():
             yield
             if not await self._is_gone():

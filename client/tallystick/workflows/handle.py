@@ -18,7 +18,7 @@ from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
-from tallystick.errors import Compacted, Conflict, Denied, Invalid, Reason, Refused, TallystickError, Unavailable
+from tallystick.errors import Compacted, Conflict, Denied, Invalid, Reason, Refused, TallystickError
 from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.identity import RESULT
@@ -168,9 +168,6 @@ class RunHandle[ResultT]:
                 held.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
                 loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
-
-        Raises:
-            Unavailable: `BEHIND`, `descendants` is set and not all nodes are upgraded.
         """
         store = self._store
         request = workflow_pb2.CancelRunRequest(
@@ -178,9 +175,6 @@ class RunHandle[ResultT]:
         )
 
         async def write(_key: str) -> None:
-            if descendants and not (await store.get(self._agent, self._id, is_brief=True)).can_cancel_descendants:
-                text = "cancelling all descendants works only once all nodes are upgraded to the version of this client"
-                raise Unavailable(text, reason=Reason.BEHIND)
             answer = await store.write(lambda stub: stub.CancelRun, request)
             if force and answer.run.started_unix_ms and answer.run.status == workflow_pb2.RUN_STATUS_CANCELLED:
                 with suppress(Denied):  # The node knows the ids of the code's choice only while the run waits for them.
@@ -394,7 +388,7 @@ class RunHandle[ResultT]:
         from tallystick.runs.limits.permits import first_holder_ahead
 
         has_begun = run.status in (workflow_pb2.RUN_STATUS_RUNNING, workflow_pb2.RUN_STATUS_WAITING)
-        with suppress(TallystickError):  # Older nodes have no permits.
+        with suppress(TallystickError):
             return await first_holder_ahead(self._store.calls, self._store.ref(run.agent)) if has_begun else None
         return None
 
@@ -528,10 +522,9 @@ async def schedule(
         request = workflow_pb2.SetScheduleRequest(
             agent=ref, name=name, workflow=workflow, arguments=text, cron=cron, timezone=timezone, actor=store.actor
         )
-        if not isinstance(named, str) and named.budget_text:
-            await store.check_run_options()
-            if named is not named.declared:  # A declared budget comes with each claim, so a deploy can change it.
-                request.budget = named.budget_text
+        # A declared budget comes with each claim, so a deploy can change it.
+        if not isinstance(named, str) and named.budget_text and named is not named.declared:
+            request.budget = named.budget_text
         request.key = store.calls.runtime.new_key()
         if trace := store.calls.trace_of_start():
             request.trace = store.values.text(trace)

@@ -20,10 +20,9 @@ from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.call_limits import RUNS_READ
 from tallystick._rpc.calls import Answer
 from tallystick._rpc.for_run import for_run
-from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused, Unavailable
+from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
@@ -99,7 +98,6 @@ class WorkflowStore:
         self.actor: Final = actor
         payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=Consistency.LINEARIZABLE)
         self.values: Final = LargeResults(payloads, calls.guard if has_secrets else None)
-        self._has_run_options = False
 
     @property
     def questions(self) -> Questions:
@@ -126,21 +124,16 @@ class WorkflowStore:
         """Send a write that is safe to repeat."""
         if isinstance(request, _FOR_RUN):
             request.for_run = for_run(self.calls, self.namespace)
-        with needs_upgraded_nodes("a workflow"):
-            answer = await self.calls.write(lambda node: method(node.workflows), request, key=key, timeout_s=None)
+        answer = await self.calls.write(lambda node: method(node.workflows), request, key=key, timeout_s=None)
         self.calls.session.saw_header(answer.header)
         return answer
 
     async def read[RequestT, AnswerT: Answer](
-        self,
-        method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]],
-        request: RequestT,
-        what: str = "a workflow",
+        self, method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]], request: RequestT
     ) -> AnswerT:
-        with needs_upgraded_nodes(what):
-            return await self.calls.read(
-                lambda node: method(node.workflows), request, consistency=Consistency.LINEARIZABLE, timeout_s=None
-            )
+        return await self.calls.read(
+            lambda node: method(node.workflows), request, consistency=Consistency.LINEARIZABLE, timeout_s=None
+        )
 
     async def follow[RequestT, AnswerT: Answer](
         self,
@@ -149,25 +142,9 @@ class WorkflowStore:
         response_type: type[AnswerT],
     ) -> AsyncGenerator[AnswerT]:
         """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
-        with needs_upgraded_nodes("a workflow"):
-            async with aclosing(
-                follow(self.calls, lambda node: method(node.workflows), request, response_type)
-            ) as news:
-                async for response in news:
-                    yield response
-
-    async def check_run_options(self) -> None:
-        """Raise `Unavailable` (`BEHIND`) unless all nodes know the newer options. An older one would drop a budget."""
-        if not self._has_run_options:
-            request = workflow_pb2.CheckRunOptionsRequest(namespace=self.namespace)
-            with needs_upgraded_nodes('a budget or if_busy="replace"'):
-                await self.calls.read(
-                    lambda node: node.workflows.CheckRunOptions,
-                    request,
-                    consistency=Consistency.LINEARIZABLE,
-                    timeout_s=None,
-                )
-            self._has_run_options = True
+        async with aclosing(follow(self.calls, lambda node: method(node.workflows), request, response_type)) as news:
+            async for response in news:
+                yield response
 
     async def get(self, agent: str, run_id: str, *, is_brief: bool = False) -> workflow_pb2.RunResponse:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
@@ -182,17 +159,14 @@ class WorkflowStore:
     async def get_many(self, names: Sequence[tuple[str, str]]) -> AsyncGenerator[workflow_pb2.RunInfo | None]:
         """Yield the runs with these agents and ids, with their results. None stands for one that `get` refuses."""
         count = 0
-        try:
+        with suppress(Refused):
             while count < len(names):
                 wanted = [workflow_pb2.RunName(agent=each[0], id=each[1]) for each in names[count : count + RUNS_READ]]
                 request = workflow_pb2.GetRunsRequest(namespace=self.namespace, runs=wanted)
                 for run in (await self.read(lambda stub: stub.GetRuns, request)).runs:
                     count += 1
                     yield run if run.number else None
-        except (Refused, Unavailable) as error:
-            if isinstance(error, Unavailable) and not needs_upgrade(error):
-                raise
-        for name in names[count:]:  # The node is older, or the refusal may concern only one of them.
+        for name in names[count:]:  # The refusal may concern only one of them.
             try:
                 yield (await self.get(*name)).run
             except Refused:
@@ -253,8 +227,6 @@ class WorkflowStore:
     async def start_with_texts(
         self, request: workflow_pb2.StartRunRequest, text: bytes, detailed: bytes
     ) -> workflow_pb2.RunResponse:
-        if request.budget or request.if_busy == workflow_pb2.IF_BUSY_REPLACE:
-            await self.check_run_options()
         what = f"the JSON of the arguments of workflow {request.workflow}"
         request.arguments, request.actor = await self.values.store_text(text, None, what), self.actor
         if detailed:
@@ -474,7 +446,7 @@ class WorkflowStore:
                 request.since_unix_ms = _past_unix_ms("since", since, page.now_unix_ms)
                 request.until_unix_ms = _past_unix_ms("until", until, page.now_unix_ms)
             first, end = request.since_unix_ms, request.until_unix_ms or math.inf
-            for index, run in reversed(list(enumerate(page.runs))):  # Older nodes ignore the times on every page.
+            for index, run in reversed(list(enumerate(page.runs))):  # The first page was read without the times.
                 if not first <= (run.ended_unix_ms or run.created_unix_ms) < end:
                     del page.runs[index]
             yield page
@@ -484,7 +456,7 @@ class WorkflowStore:
 
     async def workers(self) -> list[WorkerInfo]:
         request = workflow_pb2.ListWorkersRequest(namespace=self.namespace)
-        found = await self.read(lambda stub: stub.ListWorkers, request, "the list of workers")
+        found = await self.read(lambda stub: stub.ListWorkers, request)
         return [worker_info(each) for each in found.workers]
 
     async def resume(self) -> bool:

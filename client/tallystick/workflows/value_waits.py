@@ -16,12 +16,11 @@ from tallystick._model.json import JSON, check_text, decode, encode
 from tallystick._model.log import Consistency
 from tallystick._model.value_digest import value_digest
 from tallystick._shared.calls import calls_of
-from tallystick.errors import Invalid, NotFound, Reason, Unavailable
+from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.runs.identity import WAIT_FOR
 from tallystick.runs.notes import EXISTED
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
-from tallystick.runs.retry import mark_final, mark_ordinary
+from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick.workflows.execution import Execution
@@ -29,8 +28,6 @@ from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.used_contexts import has_used, record_use
 
-_UPGRADE_MS: Final = 10_000
-"""How often a run looks whether all nodes know this wait."""
 _LOOK_AGAIN_S: Final = 0.1
 """The pause after a false alarm, such as that of a node which is behind."""
 _LAST_LOOK_MS: Final = 250
@@ -106,7 +103,6 @@ async def _value(
     is_timed: bool,
 ) -> JSON:
     """Wait for the value. `first` has the comparison from before the deadline was set, if this execution set it."""
-    await _until_upgraded(execution, wait)
     store, notes, key = execution.store, execution.run.replay.notes, digest_of([wait.call, execution.retries])
     what = f"{'agent' if condition.branch else 'context'} {condition.name!r}"
     is_over, pause_s = wait.until_unix_ms == 0, 0.0
@@ -144,18 +140,3 @@ async def _changed(store: WorkflowStore, condition: pb.ValueCondition, pause_s: 
         while not (await anext(news)).should_compare:
             pass
     return True
-
-
-async def _until_upgraded(execution: Execution, wait: Wait) -> None:
-    """Sleep through a rolling upgrade. An older node would suspend the run without its condition."""
-    message = "agent.wait_for works only once all nodes are upgraded to the version of this client"
-    while not (own := await execution.store.get(execution.agent[1], execution.id, is_brief=True)).can_wait_for_values:
-        if wait.until_unix_ms is not None and wait.until_unix_ms <= own.now_unix_ms:
-            error = Unavailable(message, reason=Reason.BEHIND)
-            mark_ordinary(error)
-            raise error
-        warn_once(f"{message}, so the runs of workflow {execution.run.workflow} wait until then")
-        next_unix_ms = own.now_unix_ms + _UPGRADE_MS
-        await execution.waits.waiting(
-            replace(wait, until_unix_ms=min(next_unix_ms, wait.until_unix_ms or next_unix_ms))
-        )

@@ -251,7 +251,7 @@ def is_unserved(run: workflow_pb2.RunInfo, now_unix_ms: int) -> bool:
 
 
 def why_unserved(workflow: str, takers: workflow_pb2.Takers.ValueType) -> str:
-    """Return why such a run has not been taken. Older nodes don't know which of the two reasons applies."""
+    """Return why such a run has not been taken. The node may not know which of the two reasons applies."""
     if takers == workflow_pb2.TAKERS_SOME:
         return f"all workers for the workflow {workflow} are busy"
     missing = f"no worker takes it: none runs the workflow {workflow} for this agent"

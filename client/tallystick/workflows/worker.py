@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from tallystick._inspection import assumptions
 from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
-from tallystick._rpc.older_nodes import needs_upgrade
 from tallystick._rpc.retry import wait_s
 from tallystick._util.long_lived import LongLivedTasks
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
@@ -121,10 +120,9 @@ class Worker:
             raise RuntimeError("a worker can be used only once")
         assumptions.hold()  # If they don't, the log says so now.
         try:
-            await self._check_budgets()
             await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(0))  # A mistake shows here.
         except TallystickError as error:
-            if isinstance(error, Refused) or needs_upgrade(error) or self._calls.closed:
+            if isinstance(error, Refused) or self._calls.closed:
                 raise
         with outside_runs():
             self._serving = asyncio.create_task(self._serve())
@@ -265,7 +263,6 @@ class Worker:
                 await asyncio.sleep(_HEAD_START_S)  # Otherwise it could win every race for a run that it can't execute.
 
     async def _claim(self, limit: int, writer: OutputWriter) -> None:
-        await self._check_budgets()
         self._has_work, sent_s = False, self._calls.runtime.clock()
         # A claim without an answer is sent again, or its runs would wait for their leases and count a recovery.
         is_repeated, request = self._unanswered is not None, self._unanswered or self._claim_request(limit)
@@ -283,10 +280,6 @@ class Worker:
         self._has_work |= is_repeated or len(claimed) == limit
         for run in claimed:
             self._begin(run, sent_s, writer)
-
-    async def _check_budgets(self) -> None:
-        if self._budgets:
-            await self._store.check_run_options()
 
     def _claim_request(self, limit: int) -> workflow_pb2.ClaimRunsRequest:
         return workflow_pb2.ClaimRunsRequest(

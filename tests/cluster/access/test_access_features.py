@@ -194,16 +194,12 @@ async def test_the_calls_of_the_langgraph_saver(cluster):
         assert await ann.team(prefix_of_questions(graph)).delete() == 0
 
 
-async def test_leases_and_supervise(ann):
-    async def program(agent):
-        await agent.append(ops.set("/n", (await agent.rehydrate()).seq + 1))
-
-    async with asyncio.timeout(30):
-        async with ann.agent("ann").lease(ttl_s=5) as lease:
-            await lease.renew()
-            assert [info.agent async for info in ann.leases()] == ["ann"]
-        async with tallystick.supervise(ann, {"ann": program}) as supervisor:
-            await supervisor.wait()
+async def test_leases(ann):
+    agent = ann.agent("ann")
+    async with asyncio.timeout(30), agent.lease(ttl_s=5) as lease:
+        await lease.renew()
+        assert [info.agent async for info in ann.leases()] == ["ann"]
+        await agent.append(ops.set("/n", 1))
     assert await ann.agent("ann").get_state() == {"n": 1}
 
 

@@ -19,7 +19,7 @@ from tests.cluster.folder.test_folder import HOLD_LEASE
 from tests.cluster.harness.folder import PROGRAM_S, Store
 
 CLIENT = """
-import asyncio, signal, sys, tallystick
+import asyncio, sys, tallystick
 from pathlib import Path
 from tallystick import ops
 
@@ -30,15 +30,9 @@ async def count(state):
 async def work(agent):
     await count()
 
-async def until_ctrl_c(agent):
-    await agent.run(work)
-    signal.raise_signal(signal.SIGINT)
-    await asyncio.Event().wait()
-
 async def main():
     async with tallystick.connect(sys.argv[1], timeout_s=60) as client, tallystick.connect(sys.argv[1]) as other:
-        async with tallystick.supervise(client, {"a": until_ctrl_c}) as supervisor:
-            await supervisor.run_until_signalled()
+        await client.agent("a").run(work)
         async with client.agent("a").outbox("local/a.outbox", patience_s=60) as box:
             await box.append(ops.increment("/n"))
         await client.payloads.save(await client.payloads.put(b"a\\r\\n\\x1a"), "payload")

@@ -5,15 +5,11 @@ from __future__ import annotations
 import pytest
 
 import tallystick
-from tallystick import Limit, Unavailable
+from tallystick import Limit
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
-from tallystick_node.storage.state.workflow_schema import WORKFLOWS_FORMAT
-from tallystick_node.versions import Since
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.harness.removal import database_path, verify_all
 from tests.simulated.nodes.test_backups import saved
-from tests.simulated.nodes.test_workflow_nodes import format_of
 from tests.simulated.workflows.harness import has_status, simulated
 
 pytestmark = pytest.mark.slow
@@ -71,16 +67,3 @@ async def test_a_clock_that_was_ahead_does_not_stop_a_rate(cluster, client):
             await cluster.sleep(5)
             await client.agent(name).start(receiving_alone, id="r")
             assert await finish(client, name) == "end"
-
-
-@simulated()
-async def test_a_limit_is_refused_until_all_nodes_are_upgraded(cluster, client, monkeypatch):
-    async with client.worker(receiving_alone):
-        with monkeypatch.context() as older:
-            older.setattr(Replica, "version", Since.PERMITS - 1)
-            run = await client.agent("a").start(receiving_alone, id="r")
-            with pytest.raises(Unavailable, match="a limit works only once all nodes are upgraded"):
-                await run.result(timeout_s=120)
-            assert format_of(cluster, "a") == WORKFLOWS_FORMAT
-        await run.retry()
-        assert await finish(client, "a") == "end"

@@ -7,15 +7,13 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick import Reason, Unavailable, ops
+from tallystick import Unavailable, ops
 from tallystick.testing import SimCluster, eventually
 from tallystick.v1 import common_pb2, step_pb2, workflow_pb2
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.sql_schema import FORMAT
 from tallystick_node.storage.state.workflow_schema import INDEXED_FORMAT
-from tallystick_node.versions import Since
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.harness.removal import database_path, play, verify_all
 from tests.simulated.nodes.test_backups import saved
@@ -158,27 +156,6 @@ def test_a_step_that_was_begun_by_a_dead_worker_takes_a_message():
         assert [(step.attempt, step.status.name) async for step in agent.steps.list()] == [(2, "COMPLETED")]
 
     play(scenario)
-
-
-def test_nothing_is_stored_before_all_nodes_read_it(monkeypatch):
-    async def scenario(cluster):
-        async with cluster.connect(timeout_s=1) as client:
-            agent = client.agent("a")
-            for call in (
-                lambda: agent.start(receiving),
-                lambda: agent.send(1),
-                lambda: agent.schedule("daily", receiving, cron="@daily"),
-                lambda: client.worker(receiving).__aenter__(),
-                client.resume_runs,
-            ):
-                with pytest.raises(Unavailable, match="once all nodes are upgraded") as refused:
-                    await call()
-                assert refused.value.reason is Reason.BEHIND and refused.value.metadata["why"] == "version"
-            assert format_of(cluster, "a") == FORMAT
-
-    monkeypatch.setattr(Replica, "version", Since.WORKFLOWS - 1)
-    with SimCluster(nodes=1, seed=1) as cluster:
-        cluster.run(scenario)
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tallystick import Agent, Client, StepStatus, Unavailable, ops, supervise
+from tallystick import Agent, Client, StepStatus, Unavailable, ops
 from tallystick._rpc.cancellation import END_S
 from tallystick.testing import SimCluster
 
@@ -87,24 +87,9 @@ async def in_run(client: Client, name: str, mark: Mark) -> None:
     await client.agent(name).run(fails, ttl_s=TTL_S)
 
 
-async def in_supervisor(client: Client, name: str, mark: Mark) -> None:
-    started = asyncio.Event()
-
-    async def program(_: Agent) -> None:
-        started.set()
-        try:
-            await asyncio.Event().wait()
-        finally:
-            await asyncio.sleep(0.1)  # it saves its state
-
-    async with supervise(client, {name: program}, ttl_s=TTL_S):
-        await started.wait()
-        mark()
-
-
 @pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("times", [1, 4])
-@pytest.mark.parametrize("use", [in_lease, in_timeout_and_group, in_run, in_supervisor])
+@pytest.mark.parametrize("use", [in_lease, in_timeout_and_group, in_run])
 def test_the_lease_is_released(use: Use, times: int) -> None:
     at_each_point(use, is_free, times=times)
 

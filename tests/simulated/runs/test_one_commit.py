@@ -13,7 +13,6 @@ import tallystick
 from tallystick import Invalid, StaleOwner, StepStatus, ops
 from tallystick.leases.lease import Lease
 from tallystick.v1 import step_pb2
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state import steps as stored_steps
 from tests.simulated.harness.lost_answers import lost_answer
@@ -93,15 +92,6 @@ async def test_the_kept_results_come_with_the_lease_unless_they_are_too_many(clu
     await client.agent("a").run(notes, 3, stop=True)
     assert happened == [0, 1, 2, "stopped"]
     assert sent == ["AcquireLease", *["ListSteps"] * (3 if most == 2 else 0), "EndStep"]
-
-
-@simulated()
-async def test_nothing_is_deferred_before_all_nodes_support_it(cluster, client, monkeypatch):
-    monkeypatch.setattr(Replica, "version", 6)
-    await client.agent("other").run(notes, 0)
-    sent = requests_of(client)
-    await client.agent("a").run(notes, 1)
-    assert sent == ["AcquireLease", *["BeginStep", "EndStep"] * 2, "ReleaseLease"]
 
 
 @simulated()

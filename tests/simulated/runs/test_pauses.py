@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import tallystick
-from tallystick import Agent, Client, Conflict, Invalid, StaleOwner, Unavailable, ops, supervise
+from tallystick import Agent, Client, Conflict, Invalid, StaleOwner, Unavailable, ops
 from tallystick.leases.lease import Lease
 from tallystick.testing import SimCluster
 
@@ -101,15 +101,18 @@ def test_a_run_pauses_and_sees_the_edit(function: Callable[[Agent], Awaitable[No
 
 @pytest.mark.slow
 @simulated
-async def test_people_take_turns_and_a_waiting_supervisor_does_not_take_over(client: Client, person: Agent) -> None:
-    programs = {"a": lambda agent: agent.run(in_turn)}
-    async with supervise(client, programs) as first, supervise(client, programs) as second:
-        await asyncio.sleep(0.5)
-        await asyncio.gather(add_100(person), add_100(client.agent("a")))
-        await asyncio.sleep(1)
-        await add_100(person)
-        await asyncio.gather(first.wait(), second.wait())
-        assert first.agents["a"].starts + second.agents["a"].starts == 1
+async def test_people_take_turns_and_a_waiting_holder_does_not_take_over(client: Client, person: Agent) -> None:
+    async def wait_for_lease() -> None:
+        async with client.agent("a").lease(wait_s=600):
+            assert await person.get_state() == {"n": 308}
+
+    running = asyncio.create_task(client.agent("a").run(in_turn))
+    await asyncio.sleep(0.5)
+    waiting = asyncio.create_task(wait_for_lease())
+    await asyncio.gather(add_100(person), add_100(client.agent("a")))
+    await asyncio.sleep(1)
+    await add_100(person)
+    await asyncio.gather(running, waiting)
     assert await person.get_state() == {"n": 308}
 
 

@@ -8,7 +8,6 @@ from contextlib import AsyncExitStack, nullcontext, suppress
 
 import pytest
 
-import tallystick
 from tallystick import StaleOwner, Undecided, ops
 from tallystick.leases.lease import Lease
 from tests.simulated.harness.reads import run
@@ -69,24 +68,6 @@ def test_a_run_that_lost_its_lease_does_not_take_it_from_the_one_that_continued(
             with pytest.raises(StaleOwner, match="another client had it"):
                 await first
             assert await other.agent("a").get_state() == {"n": 1}
-
-    run(scenario)
-
-
-@pytest.mark.slow
-def test_a_run_that_only_fails_has_made_no_progress_for_a_supervisor():
-    @tallystick.step(attempts=1)
-    async def fails():
-        raise ConnectionError
-
-    async def work(_agent):
-        await fails()
-
-    async def scenario(_cluster, client):
-        agent = client.agent("a")
-        with pytest.raises(ConnectionError):
-            await agent.run(work)
-        assert agent.steps.completions == 0
 
     run(scenario)
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import tallystick
-from tallystick import Agent, Client, StaleOwner, StepStatus, ops, supervise
+from tallystick import Agent, Client, StaleOwner, StepStatus, ops
 from tallystick.runs import step_function
 from tallystick.runs.agent_step import NOT_BEGUN
 from tallystick.runs.recorded_arguments import CALL
@@ -242,28 +242,6 @@ def test_a_person_says_whether_it_happened_if_no_service_can(did_happen: bool) -
             await running if is_last else await raises(ConnectionError, running)
             await asked
         assert world.happened.count(("call", 10)) == 2
-
-    simulated(scenario)
-
-
-def test_a_supervisor_does_not_repeat_what_only_a_person_knows() -> None:
-    async def scenario(client: Client, world: World, steps: Steps) -> None:
-        async def answer(agent: Agent) -> None:
-            await steps.draft("a")
-            await steps.phone(7)
-
-        async def program(agent: Agent, _: object) -> None:
-            epochs.append(agent.epoch)
-            await agent.run(answer)
-            assert agent.epoch == epochs[-1]
-
-        epochs: list[int] = []
-        world.fails["call", 7] = 1
-        async with supervise(client, {"a": program}, ttl_s=TTL_S) as supervisor:
-            assert "Did call:7 happen?" in await answered(client, answer=True)
-            await supervisor.wait()
-        assert world.happened == ["a", ("call", 7)]
-        assert len(epochs) == 2 and 0 not in epochs
 
     simulated(scenario)
 

@@ -21,14 +21,11 @@ from tallystick import (
     Reason,
     Revision,
     StepStatus,
-    Unavailable,
     ops,
 )
 from tallystick.runs.steps import StepChange
 from tallystick.schemas import Known
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
-from tallystick_node.versions import Since
 from tests.simulated.agents.test_older_clients import reading
 from tests.simulated.harness.schemas import BY_NUMBER, PLANS, begin
 
@@ -219,23 +216,6 @@ def test_an_agent_that_was_created_again_in_an_old_version_is_migrated_by_the_ne
 
     with SimCluster(nodes=1, seed=1) as cluster:
         cluster.run(scenario)
-
-
-def test_an_effect_does_not_run_where_its_change_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(_: Client, agent: Agent, bank: Bank) -> None:
-        with monkeypatch.context() as older:
-            older.setattr(Replica, "version", Since.STEP_CHANGES - 1)
-            for _ in range(2):
-                with pytest.raises(Unavailable, match="all nodes are upgraded"):
-                    await agent.step("pay-7", bank.pay, change=receipt)
-            assert bank.paid == [] and await agent.step("pay-8", bank.pay, "8") == "r-8"
-            await agent.steps.begin("pay-9")
-            with pytest.raises(Unavailable):
-                await agent.steps.complete("pay-9", 1, "r-9", change=[receipt("r-9")], timeout_s=3)
-        assert await agent.step("pay-7", bank.pay, change=receipt) == "r-7"
-        assert bank.paid == ["8", "7"] and (await agent.read()).state == {"receipt": "r-7"}
-
-    run(scenario)
 
 
 def test_a_result_that_was_looked_up_or_given_by_hand_changes_the_state_too() -> None:

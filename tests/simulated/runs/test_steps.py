@@ -15,8 +15,6 @@ from tallystick._model.json import JSON
 from tallystick.runs import large_results
 from tallystick.steps import StepError
 from tallystick.testing import SimCluster
-from tallystick.v1 import step_pb2
-from tallystick_node.api.steps import StepServicer
 
 
 def run(scenario: Callable[[Agent, Effects], Awaitable[None]], nodes: int = 1) -> None:
@@ -416,24 +414,9 @@ def test_of_two_that_retry_at_once_one_is_granted_the_attempt() -> None:
     run(scenario)
 
 
-def _older(list_steps: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    """A node that does not know the newest field of the request."""
-
-    async def listed(service: StepServicer, request: step_pb2.ListStepsRequest, context: Any) -> Any:
-        request.ClearField("as_lists")
-        return await list_steps(service, request, context)
-
-    return listed
-
-
-@pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("is_older", [False, True])
-def test_steps_run_side_by_side_and_are_loaded_when_the_agent_is_resumed(
-    monkeypatch: pytest.MonkeyPatch, is_older: bool
-) -> None:
+@pytest.mark.slow
+def test_steps_run_side_by_side_and_are_loaded_when_the_agent_is_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tallystick.runs.steps.PAGE", 7)
-    if is_older:
-        monkeypatch.setattr(StepServicer, "ListSteps", _older(StepServicer.ListSteps))
 
     async def scenario(cluster: SimCluster) -> None:
         effects = Effects()

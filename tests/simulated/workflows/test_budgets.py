@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import math
-import threading
 from contextlib import nullcontext, suppress
 from decimal import Decimal
 
-import grpc
 import pytest
 
 import tallystick
 import tallystick.testing
 from tallystick.integrations._loops.options import LoopOptions
-from tallystick_node.api.workflows import WorkflowServicer
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
-from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_status, note, simulated
 
 pytestmark = pytest.mark.slow
@@ -149,46 +144,6 @@ def test_a_budget_needs_amounts_above_zero():
     for budget in (5, {"dollars": 0}, {"dollars": math.nan}, {"dollars": True}, {"dollars": "5"}, {1: 1}):
         with pytest.raises(tallystick.Invalid, match="above 0"):
             spender.with_options(budget=budget)
-
-
-@pytest.fixture(params=["another member", "this node"])
-def _older_node(request, monkeypatch):
-    async def unimplemented(_servicer, _request, context):
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-
-    if request.param == "this node":
-        monkeypatch.setattr(WorkflowServicer, "CheckRunOptions", unimplemented)
-    else:
-        monkeypatch.setattr(Replica, "version", Since.BUDGETS - 1)
-
-
-@pytest.mark.usefixtures("_older_node")
-@simulated()
-async def test_the_new_options_are_refused_until_all_nodes_know_them(cluster, client):
-    agent = client.agent("a")
-    for call in (
-        lambda: agent.start(spender),
-        lambda: agent.start("other", if_busy="replace"),
-        lambda: agent.schedule("s", spender, cron="@daily"),
-        client.worker(spender).__aenter__,
-    ):
-        with pytest.raises(tallystick.Unavailable, match="all nodes are upgraded"):
-            await call()
-    await agent.start("other", id="plain")
-    assert [each.id async for each in client.runs()] == ["plain"]
-
-
-@pytest.mark.usefixtures("_older_node")
-@simulated()
-async def test_a_check_refuses_limits_and_budgets_that_a_node_does_not_know(cluster, client, monkeypatch):
-    monkeypatch.setattr("tallystick._model.limit.HAS_LIMITS", has_limits := threading.Event())
-    monkeypatch.setattr("tallystick.workflows.check.HAS_LIMITS", has_limits)
-    assert await client.check_runs(pausing_member) == []
-    with pytest.raises(tallystick.Unavailable, match="a limit or a budget"):
-        await client.check_runs(spender)
-    tallystick.Limit("new", concurrency=1)
-    with pytest.raises(tallystick.Unavailable, match="a limit or a budget"):
-        await client.check_runs(pausing_member)
 
 
 @simulated()

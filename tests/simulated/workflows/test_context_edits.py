@@ -12,9 +12,7 @@ import tallystick
 from tallystick._rpc.calls import Calls
 from tallystick.contexts import run_edits
 from tallystick.v1 import context_pb2
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.contexts.documents import epochs
-from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, simulated
 
 pytestmark = pytest.mark.slow
@@ -206,14 +204,6 @@ async def test_a_node_that_has_missed_an_edit_fetches_it_before_a_read(cluster, 
             await first.agent("ann").run(investigate)
         with cluster.partitioned(["a"], ["b", "c"]):
             assert await second.agent("bob").run(investigate) == 2
-
-
-@simulated(contexts=True)
-async def test_a_run_fails_while_a_node_is_older(cluster, client, monkeypatch):
-    monkeypatch.setattr(run_edits, "_PATIENCE_S", 1)
-    await client.create_context("plan")
-    with patch.object(Replica, "version", Since.WORKFLOWS), pytest.raises(tallystick.Unavailable, match="upgraded"):
-        await client.agent("ann").run(investigate)
 
 
 @tallystick.workflow

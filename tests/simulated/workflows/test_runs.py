@@ -11,9 +11,7 @@ import pytest
 import tallystick
 from tallystick import Compacted, Conflict, Invalid, NotFound, Reason, RunCancelled, StaleOwner, WorkersLost, ops
 from tallystick.workflows import control
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
-from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 
 
@@ -477,17 +475,6 @@ async def test_queues_inboxes_and_schedules_have_limits(cluster, client, monkeyp
             await add("second")
     with pytest.raises(Invalid, match="the limit is"):
         await client.agent("b").send("x" * 600_000)
-
-
-@simulated()
-async def test_nothing_is_stored_before_all_nodes_are_upgraded(cluster, client, monkeypatch):
-    monkeypatch.setattr(Replica, "version", Since.WORKFLOWS - 1)
-    async with cluster.connect(timeout_s=1) as hasty:
-        agent = hasty.agent("a")
-        for call in (agent.start(echo, "hi"), agent.send("hi"), hasty.worker(echo).__aenter__()):
-            with pytest.raises(tallystick.Unavailable, match="once all nodes are upgraded"):
-                await call
-    assert [each async for each in client.agents()] == []
 
 
 def test_functions_that_a_worker_could_not_call_are_refused():

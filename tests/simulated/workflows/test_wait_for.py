@@ -8,10 +8,8 @@ import pytest
 
 import tallystick
 from tallystick import Invalid, NotFound, ops
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.services.value_changes import ValueChanges
-from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
 
 pytestmark = pytest.mark.slow
@@ -159,19 +157,6 @@ async def misuses_waits(agent):
 @simulated(contexts=True)
 async def test_mistakes_are_refused(cluster, client):
     await client.agent("ann").run(misuses_waits)
-
-
-@simulated(contexts=True)
-async def test_a_run_sleeps_until_all_nodes_are_upgraded(cluster, client, monkeypatch, caplog):
-    async with client.worker(waits_for_value):
-        with monkeypatch.context() as patch:
-            patch.setattr(Replica, "version", Since.WORKFLOWS)
-            run = await client.agent("ann").start(waits_for_value, "agent", {"equals": 1})
-            with pytest.raises(tallystick.Unavailable, match="are upgraded"):
-                await client.agent("bob").run(waits_for_value, "agent", {"equals": 1, "timeout_s": 15})
-        await put(client, "agent", 1)
-        assert (await run.result(), (await run.info()).recoveries) == (1, 0)
-    assert "wait until then" in caplog.text
 
 
 @simulated(contexts=True)

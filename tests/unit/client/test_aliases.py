@@ -9,7 +9,6 @@ from click.testing import CliRunner
 
 from scripts import check_words
 from tallystick import Revision, Snapshot, connect, contexts, history, outbox, schemas, testing
-from tallystick.agents import supervisor
 from tallystick.outbox import EntryResult, Fate, ReconcileReport
 from tallystick.sync import SyncClient
 from tallystick_node.cli import main
@@ -32,7 +31,6 @@ def test_attributes() -> None:
     assert outbox.Entry(1, (), "key", fate=Fate.REFUSED).outcome is Fate.REFUSED
     assert ReconcileReport((result,), "", 0, 1).results == (result,)
     assert Snapshot({}, 0, Revision(0, 0), given_version=3).program_version == 3
-    assert supervisor.SupervisedAgent("a", supervisor.AgentState.DONE).state is supervisor.AgentState.DONE
     client = connect("127.0.0.1:1", namespace="demo")
     assert client.runtime is client.outside
     assert not hasattr(SyncClient, "runtime"), "it belongs to the event loop, as `outside` does"

@@ -5,22 +5,10 @@ from __future__ import annotations
 import importlib
 import pickle
 import sys
-import zlib
-from pathlib import Path
 
 import pytest
 
 from tallystick import Mutation
-
-VALUES = pickle.loads(zlib.decompress(Path(__file__).with_name("values_of_0_1_0.pickle.z").read_bytes()))  # noqa: S301
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(VALUES))
-def test_values_of_the_released_version_are_read(name: str) -> None:
-    value = pickle.loads(VALUES[name])  # noqa: S301
-    assert getattr(sys.modules[type(value).__module__], name.rpartition(".")[2]) is type(value)  # It may be an alias.
-    assert repr(pickle.loads(pickle.dumps(value))) == repr(value)  # noqa: S301
 
 
 def test_moved_modules_have_the_same_classes() -> None:

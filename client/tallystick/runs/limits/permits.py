@@ -37,7 +37,6 @@ from tallystick.runs.limits.spare_threads import spare_threads
 from tallystick.runs.limits.state_turns import MustGiveWayError, StateTurns
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.retry import refused_by_older_nodes
 from tallystick.runs.scope import INLINE_CALL, Scope, outside_runs
 from tallystick.runs.threads import end_of
 from tallystick.v1 import permit_pb2 as pb
@@ -479,8 +478,7 @@ class Permits:
             return node.permits.AskPermit
 
         last_seq = writer.likely_seq()
-        with refused_by_older_nodes("a limit"):
-            answer = await writer.fence.send(request, partial(self._write, method, request))
+        answer = await writer.fence.send(request, partial(self._write, method, request))
         if last_seq is not None:  # A step that stores its arguments would otherwise need another commit.
             writer.saw_end_of_log(last_seq)
         return answer
@@ -585,10 +583,9 @@ def permits_of(run: Run) -> Permits | None:
 async def listed(calls: ClientCalls, request: pb.ListPermitsRequest) -> AsyncGenerator[pb.ListedPermit]:
     """Yield holders and waiters in the order of their requests."""
     while True:
-        with refused_by_older_nodes("a limit"):
-            page = await calls.read(
-                lambda node: node.permits.ListPermits, request, consistency=Consistency.LINEARIZABLE, timeout_s=None
-            )
+        page = await calls.read(
+            lambda node: node.permits.ListPermits, request, consistency=Consistency.LINEARIZABLE, timeout_s=None
+        )
         for permit in page.permits:
             request.after = permit.number
             yield permit
