@@ -80,9 +80,7 @@ BASES: Final = (("tallystick.contexts.views.root", "View"),)
 """Base classes, whose public methods the twins of their subclasses have too."""
 COLLECTIONS: Final = frozenset({"Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
 """Bases that twins have too."""
-SKIPPED: Final = frozenset(
-    {("Client", "outside"), ("Client", "runtime"), ("Context", "doc"), ("Pause", "renewed_while_blocked")}
-)
+SKIPPED: Final = frozenset({("Client", "runtime"), ("Context", "doc"), ("Pause", "renewed_while_blocked")})
 """Members without a twin: what they give belongs to the thread of the event loop."""
 CALLED_HERE: Final = {
     ("Agent", "step"): ("effect", "on_ambiguous", "change"),

@@ -87,7 +87,6 @@ class SyncLocalCluster:
         """Let time pass."""
         time.sleep(seconds)
 '''
-TAIL: Final = '    connect_beside = connect_via\n    """The older name of `connect_via`."""\n'
 
 
 def render() -> str:
@@ -105,7 +104,7 @@ def render() -> str:
     imports = [
         f"from {node.module} import {each.name}" for node in statements for each in node.names if each.name in used
     ]
-    return _formatted("\n".join([HEAD.format(imports="\n".join(imports)), *twins, TAIL]))
+    return _formatted("\n".join([HEAD.format(imports="\n".join(imports)), *twins]))
 
 
 def _twin(node: Function, used: set[str]) -> str:

@@ -33,8 +33,7 @@ Most writes take `idempotency_key` and `expected_seq`. Writes with the same idem
 the client makes a key if you pass none. With `expected_seq`, a write is refused unless the last mutation of the log has
 this sequence number (seq). Pass 0 to require an empty log.
 
-Failures of the store are raised as subclasses of `TallystickError`. The values that calls return are immutable. Names
-from earlier releases keep working, also where the reference shows only a newer one.
+Failures of the store are raised as subclasses of `TallystickError`. The values that calls return are immutable.
 """
 
 from __future__ import annotations
@@ -43,7 +42,6 @@ import importlib
 from typing import TYPE_CHECKING, Final
 
 from tallystick import errors as errors
-from tallystick._moved_modules import add_moved_modules
 from tallystick._version import __version__ as __version__
 
 # A public name has a line here, for type checkers and editors, and is in `_EXPORTS`. A test compares the two.
@@ -275,8 +273,6 @@ _HOMES: Final = {name: module for module, names in _EXPORTS for name in names.sp
 
 if not TYPE_CHECKING:  # Type checkers cannot compute this list, and use the imports above instead.
     __all__ = sorted([*_HOMES, *_SUBMODULES, "__version__"])
-
-add_moved_modules()
 
 
 def __getattr__(name: str) -> object:

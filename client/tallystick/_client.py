@@ -178,11 +178,6 @@ class Client:
         return self._calls.runtime
 
     @property
-    def outside(self) -> Environment:
-        """An older name of `runtime`."""
-        return self._calls.runtime
-
-    @property
     def members(self) -> Members:
         """The members of the cluster: list and change them."""
         return self._members
@@ -414,7 +409,6 @@ class Client:
 
         Raises:
             Invalid: an argument is not valid.
-            Unavailable: `BEHIND`, the node has an older version.
         """
         return await read_overview(self._paged(consistency, timeout_s), self._namespace, state, prefix, after, limit)
 
@@ -594,8 +588,7 @@ class Client:
                 has that id now, which may be a later one than the person has seen.
             value: `True` or `False`, or a JSON value that fits `Question.response_schema`.
             agent: The name of the agent that asks. You need it only if several agents use this id.
-            tag: The `Question.tag`. With it, a later question with the same id is not answered. Nodes of version 0.3.0
-                or older can't rule out one that is asked during this call.
+            tag: The `Question.tag`. With it, a later question with the same id is not answered.
             cause: Why you gave this answer. This text is stored with the answer.
             idempotency_key: To repeat a call that has raised `Undecided`, pass the key from that error's `metadata`.
                 The repeated call succeeds if the question has your answer, and never answers a later question that
@@ -892,7 +885,7 @@ class Client:
         from tallystick.contexts.stored_context import StoredContext
 
         ref = context_pb2.ContextRef(namespace=self._namespace, name=name)
-        return StoredContext(self._calls, self._contexts, self._writers, ref, actor=self._actor)
+        return StoredContext(self._calls, self._contexts, ref, actor=self._actor)
 
     async def verify_contexts(
         self, name: str = "", *, everywhere: bool = False, deep: bool = False, timeout_s: float | None = None
@@ -942,7 +935,7 @@ class Client:
     def _writers(self) -> WriterIdClient:
         from tallystick.contexts.writer_ids import WriterIdClient  # imports pycrdt, which few programs need
 
-        return WriterIdClient(self._calls, namespace=self._namespace, actor=self._actor)
+        return WriterIdClient(self._calls)
 
     async def _run_workflow(
         self,

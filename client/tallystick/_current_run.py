@@ -89,9 +89,9 @@ class CurrentRun:
         key could come to stand for another effect. A strict run is then held, and any other gets a warning.
 
         Raises:
-            Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older. Or the caller is
-                a hook, a guardrail or an output function of a durable agent, and in no step. Or it is a tool of an
-                agent that runs in the step without an adapter, so that all its tool calls would get one key.
+            Invalid: The caller is a hook, a guardrail or an output function of a durable agent, and in no step. Or it
+                is a tool of an agent that runs in the step without an adapter, so that all its tool calls would get
+                one key.
         """
         scope = self._scope
         if not scope.inside and FRAMEWORK_LOOPS.get():
@@ -101,8 +101,6 @@ class CurrentRun:
             raise Invalid(_SHARED_KEY, metadata={"loop": ""})
         if scope.effect_key != "":
             return scope.effect_key
-        if not scope.run.effect_seed:
-            raise Invalid("current_run().effect_key needs upgraded nodes. Give the step the parameter effect_key")
         scope.report_key()
         if (execution := execution_of(scope)) and execution.restore.concerns_run and not scope.run.has_ended:
             scope.run.loop.call_soon_threadsafe(execution.restore.key_is_taken, scope.inside)

@@ -11,7 +11,6 @@ import orjson
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.log import Consistency, Revision, revision, revision_message
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick.v1 import access_pb2
 
 
@@ -66,13 +65,12 @@ class Access:
             Denied: there is a document that does not give this client the right `admin`, or it has no identity.
             Unavailable: no majority answered; with `BEHIND`, the nodes run a version without access rules.
         """
-        with needs_upgraded_nodes("access control"):
-            answer = await self._calls.read(
-                lambda node: node.access.GetAccess,
-                access_pb2.GetAccessRequest(),
-                consistency=Consistency.LINEARIZABLE,
-                timeout_s=timeout_s,
-            )
+        answer = await self._calls.read(
+            lambda node: node.access.GetAccess,
+            access_pb2.GetAccessRequest(),
+            consistency=Consistency.LINEARIZABLE,
+            timeout_s=timeout_s,
+        )
         document = orjson.loads(answer.document) if answer.document else None
         return AccessRules(document, revision(answer.revision), answer.actor, answer.time_unix_ms)
 
@@ -106,8 +104,7 @@ class Access:
         request = access_pb2.SetAccessRequest(
             document=encode(dict(document)), expected=revision_message(expected), idempotency_key=key
         )
-        with needs_upgraded_nodes("access control"):
-            answer = await self._calls.write(lambda node: node.access.SetAccess, request, key=key, timeout_s=timeout_s)
+        answer = await self._calls.write(lambda node: node.access.SetAccess, request, key=key, timeout_s=timeout_s)
         self._calls.session.saw(answer.revision)
         return revision(answer.revision)
 
@@ -117,13 +114,12 @@ class Access:
         Raises:
             Denied: `UNAUTHENTICATED`, this client has no valid identity, as without TLS, or is blocked.
         """
-        with needs_upgraded_nodes("access control"):
-            answer = await self._calls.read(
-                lambda node: node.access.WhoAmI,
-                access_pb2.WhoAmIRequest(),
-                consistency=Consistency.LINEARIZABLE,  # asks the leader, which has the newest rules
-                timeout_s=timeout_s,
-            )
+        answer = await self._calls.read(
+            lambda node: node.access.WhoAmI,
+            access_pb2.WhoAmIRequest(),
+            consistency=Consistency.LINEARIZABLE,  # asks the leader, which has the newest rules
+            timeout_s=timeout_s,
+        )
         expires_unix_ms = answer.expires_unix_ms if answer.HasField("expires_unix_ms") else None
         grants = tuple(
             {name: value for name, value in each.items() if name != "to"} for each in orjson.loads(answer.grants)

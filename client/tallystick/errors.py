@@ -306,9 +306,6 @@ class ErrorRule:
     advice: str
 
 
-Row = ErrorRule
-"""Older name of `ErrorRule`."""
-
 _CHECK = "Check the name; `tallystick agent list` lists the agents."
 _NONE = ""  # the messages of this reason say what is wrong and what is allowed
 
@@ -670,7 +667,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
 
 
 def _advice_by_details(reason: Reason, metadata: Mapping[str, str]) -> str:
-    """Return the advice for situations that differ in their metadata, or "". It also fits errors of older nodes."""
+    """Return the advice for situations that differ in their metadata, or ""."""
     if reason is Reason.STALE_OWNER and metadata.get("asked") == "0":  # a write without a lease
         return (
             "Another client holds the lease of this agent, as a run does. Wait until it ends, or write inside of "

@@ -37,7 +37,7 @@ def set(path: str, value: object) -> Operation:  # noqa: A001 - the words of the
 def add(path: str, value: object) -> Operation:
     """Set the value at the path unless there is one, as `dict.setdefault` does. `None` counts as a value.
 
-    The log records the outcome: a `set`, or no operation. All nodes must be upgraded to this version.
+    The log records the outcome: a `set`, or no operation.
     """
     return Operation(OperationKind.ADD, _pointer(path), encode_object(value))
 

@@ -119,8 +119,8 @@ async def work_offline(
 ) -> tuple[ReconcileReport, list[MergeConflict]]:
     """Let the scout work offline, reconcile its writes onto a branch, and merge that branch."""
     async with (
-        cluster.connect_beside("a", NAMESPACE, actor="scout") as client,
-        cluster.connect_beside("b", NAMESPACE, actor="base") as base,
+        cluster.connect_via("a", NAMESPACE, actor="scout") as client,
+        cluster.connect_via("b", NAMESPACE, actor="base") as base,
     ):
         scout = client.agent("scout")
         async with scout.outbox(folder / "scout.outbox", patience_s=PATIENCE_S) as box:

@@ -65,7 +65,7 @@ class Scenario:
         """Run the scenario and return the input of the checks."""
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as workers:
             for name, node in AGENTS.items():
-                client = await stack.enter_async_context(self._cluster.connect_beside(node, actor=name))
+                client = await stack.enter_async_context(self._cluster.connect_via(node, actor=name))
                 plan = await stack.enter_async_context(client.context(CONTEXT))
                 self._agents[name] = Agent(name, plan, self._notebook)
             for name in ("bob", "cleo"):
@@ -137,7 +137,7 @@ class Scenario:
         found = {}
         for node in self._cluster.node_ids:
             async with (
-                self._cluster.connect_beside(node, actor="reader") as client,
+                self._cluster.connect_via(node, actor="reader") as client,
                 client.context(CONTEXT, create=False, after=cursor) as plan,
             ):
                 found[f"node {node}"] = plan.to_json()

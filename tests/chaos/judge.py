@@ -20,9 +20,9 @@ from tallystick.testing import (
     Stream,
     Verdict,
     check_linearizability,
+    check_revisions,
     check_sessions,
     check_watch,
-    check_witness,
 )
 from tallystick.testing.wait import eventually
 from tests.chaos.generations import Generation
@@ -120,7 +120,7 @@ class Judge:
 def _reports(generation: Generation, log: Sequence[Event], stream: Stream) -> list[Report]:
     return [
         check_linearizability(generation.history, log_model()),
-        check_witness(generation.history, log_model()),
+        check_revisions(generation.history, log_model()),
         check_sessions(generation.history),
         check_watch(log, [stream], reached=generation.highest_revision),
     ]

@@ -70,11 +70,8 @@ class Planner:
         return self._client.context(NAME, store=self._store)
 
     async def _edit(self, plan: Context) -> None:
-        try:
-            with plan.transaction(f"edit {len(self.made)}"):
-                self._change(plan)
-        except Unavailable:  # no writer id to spare, and no node that gives one
-            return
+        with plan.transaction(f"edit {len(self.made)}"):
+            self._change(plan)
         if self._rng.random() < FLUSH_CHANCE:
             made = len(self.made)
             with contextlib.suppress(Unavailable):

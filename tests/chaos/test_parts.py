@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from tallystick.testing import History, check_linearizability, check_witness
+from tallystick.testing import History, check_linearizability, check_revisions
 from tests.chaos.connected import Trouble
 from tests.chaos.generations import KEY_OPERATIONS_MAX, OPEN_MAX, UNDECIDED_MAX, Generation, Generations
 from tests.chaos.log_model import EMPTY, log_model, log_of
@@ -127,7 +127,7 @@ def test_the_checkers_know_logs(read: list[int], cas_result: bool | None, valid:
     history = _history(read, cas_result)
     assert bool(check_linearizability(history, log_model())) is valid
     # The witness goes by revisions, and a refusal has none.
-    assert bool(check_witness(history, log_model())) is (valid or cas_result is False)
+    assert bool(check_revisions(history, log_model())) is (valid or cas_result is False)
 
 
 def test_other_operations_are_refused() -> None:

@@ -1,26 +1,18 @@
-"""The agent page without rights or nodes, with nodes of the released version, and when its log goes or is large."""
+"""The agent page without rights or nodes, and when its log goes or is large."""
 
 import contextlib
-import os
 import re
-import subprocess
-import sys
 
 import pytest
 from playwright.sync_api import expect
 
-import tallystick.sync
 from tallystick import ops
 from tallystick.testing import LocalCluster
-from tallystick.testing.ports import FreeAddresses
 from tallystick_node.console.paths import agent_path, overview_path, runs_path
 from tests.console.harness import Console, Tab
 from tests.console.test_actions import begin, button, finish
 from tests.console.test_agent_page import expect_seq, lists_of, log_path, point_of, show
-from tests.support.releases import unpack_release
 from tests.wait import until_sync
-
-RELEASED = "d1c630b"
 
 
 def fill(client, name):
@@ -228,38 +220,3 @@ def test_a_state_of_the_largest_size_is_shown_compared_and_edited_in_parts(tab, 
     expect(dialog.locator(".ts-added")).to_have_text(['+ "short"'])
     finish(dialog, "Save")
     assert [[each.path for each in last.operations] for last in agent.log(after_seq=16)] == [["/part03/5"]]
-
-
-@pytest.fixture
-def released_node(tmp_path):
-    """The address of a node of the released version, which runs from its commit."""
-    environment = {"PATH": os.environ["PATH"], **unpack_release(RELEASED, tmp_path)}
-    addresses = FreeAddresses()
-    address, peer = next(addresses), next(addresses)
-    flags = ["--node-id=a", "--cluster-id=old", "--data-folder=data", f"--member=a={peer},{address}"]
-    flags += [f"--client-address={address}", f"--peer-address={peer}"]
-    command = [sys.executable, "-m", "tallystick_node.cli", "serve", *flags]
-    with contextlib.closing(addresses), subprocess.Popen(command, cwd=tmp_path, env=environment) as node:
-        try:
-            yield address
-        finally:
-            node.terminate()
-
-
-@pytest.mark.long
-def test_nodes_of_the_released_version_lack_only_the_parts_from_the_timeline(browser, released_node):
-    with tallystick.sync.connect(released_node, namespace="crm", timeout_s=60) as client:
-        agent = fill(client, "mail")
-        with Console(released_node, "-n", "crm") as console, Tab(browser, console) as tab:
-            page = tab.open(agent_path("crm", "mail", seq=2, list="steps"))
-            sentence = "A timeline works only once all nodes are upgraded to the version of this client."
-            expect(page.get_by_role("region", name="Timeline").get_by_role("alert")).to_have_text(sentence)
-            expect(lists_of(page).get_by_role("alert")).to_have_text(sentence)
-            expect(lists_of(page).get_by_role("button")).to_have_count(0)
-            expect(point_of(page)).to_contain_text("private: 2")
-            tab.screenshots("agent-older-nodes")
-            show(page, "Checkpoints")
-            expect(lists_of(page)).to_contain_text("private-checkpoint")
-            finish(begin(page, "Roll back"), "Roll back")
-            assert agent.get_state() == {"private": 2}
-            assert console.errors() == ""

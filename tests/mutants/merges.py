@@ -13,7 +13,8 @@ _merge_bases = Branches.merge_bases
 
 async def _branch_point(branches: Branches, *points: object) -> MergeBases:
     found = await _merge_bases(branches, *points)  # type: ignore[arg-type]
-    return MergeBases.of_branch_point(BranchPoint("main", found.branch_point.seq))
+    point = BranchPoint("main", found.branch_point.seq)
+    return MergeBases((point,), point, point.seq, point.seq, point.seq)
 
 
 _run = run_plan(lambda seed: Plan(seed, kinds=()))

@@ -1,7 +1,7 @@
 """Checks at the end of a seed.
 
-A search for a linear order that exceeds its budget neither passes nor fails. `check_witness` orders operations by their
-revisions instead. It needs to search only for unanswered writes, and the agents' logs show the outcome of most of
+A search for a linear order that exceeds its budget neither passes nor fails. `check_revisions` orders operations by
+their revisions instead. It needs to search only for unanswered writes, and the agents' logs show the outcome of most of
 these.
 """
 
@@ -19,7 +19,7 @@ from tallystick.testing.history import History
 from tallystick.testing.linearizability import check_linearizability
 from tallystick.testing.models import Model, append_only_list, counter, register
 from tallystick.testing.report import Report, Verdict
-from tallystick.testing.revision_check import check_witness
+from tallystick.testing.revision_check import check_revisions
 from tallystick.testing.sessions import check_sessions
 from tallystick.testing.wait import eventually
 from tallystick.testing.watches import Event, Stream, check_watch
@@ -240,7 +240,7 @@ def check_promises(records: Records, log: list[Event], history: History) -> None
 
 
 def _reports[S: Hashable](history: History, model: Model[S]) -> Iterator[Report]:
-    yield check_witness(history, model)
+    yield check_revisions(history, model)
     yield check_linearizability(history, model, budget=verdict.steps(SEARCH_STEPS))
 
 

@@ -566,9 +566,6 @@ class SyncStoredContext:
         Earlier states, authors and overlaps are gone afterwards; named versions stay. A node that does not answer has
         an `error` in the result: trim again when it is back.
 
-        Raises:
-            Unavailable: `BEHIND`: not all nodes are upgraded.
-
         Example:
             for node in client.stored_context("plan").trim():
                 print(node.node_id, node.error or node.size_after_bytes)
@@ -593,9 +590,6 @@ class SyncStoredContext:
 
     def late_edits(self, *, timeout_s: float | None = None) -> LateEdits:
         """Return the edits that nodes kept aside at a compaction, because they could not convert them.
-
-        Raises:
-            Unavailable: `BEHIND`: not all nodes are upgraded.
 
         Example:
             for edit in (stored.late_edits()).edits:

@@ -365,7 +365,6 @@ class SyncClient:
 
         Raises:
             Invalid: an argument is not valid.
-            Unavailable: `BEHIND`, the node has an older version.
         """
         return self._portal.run(
             self._inner.overview(
@@ -534,8 +533,7 @@ class SyncClient:
                 has that id now, which may be a later one than the person has seen.
             value: `True` or `False`, or a JSON value that fits `Question.response_schema`.
             agent: The name of the agent that asks. You need it only if several agents use this id.
-            tag: The `Question.tag`. With it, a later question with the same id is not answered. Nodes of version 0.3.0
-                or older can't rule out one that is asked during this call.
+            tag: The `Question.tag`. With it, a later question with the same id is not answered.
             cause: Why you gave this answer. This text is stored with the answer.
             idempotency_key: To repeat a call that has raised `Undecided`, pass the key from that error's `metadata`.
                 The repeated call succeeds if the question has your answer, and never answers a later question that
@@ -1182,7 +1180,6 @@ class SyncAgent:
 
         Raises:
             NotFound: the agent or the branch does not exist.
-            Unavailable: `BEHIND`, the node has an older version.
         """
         return self._portal.run(
             self._inner.timeline(
@@ -1233,8 +1230,7 @@ class SyncAgent:
             trace_id: An id of your own, such as that of a request, which is stored with the mutation.
             schema_version: The schema version that the state has from this mutation on. You rarely need it, since the
                 client sets the version that your program supports.
-            checkpoint: Also create a checkpoint with this name, atomically with the mutation. While a cluster is being
-                upgraded from version 1, the checkpoint is created by a second request.
+            checkpoint: Also create a checkpoint with this name, atomically with the mutation.
             metadata: A JSON object to store with the checkpoint.
             expected_seq: Refuse the write unless the log ends at this seq. Pass 0 to require an empty log.
             idempotency_key: A string of at most 64 bytes. Repeating the call with the same key returns the first result
@@ -1958,7 +1954,6 @@ class SyncAgent:
             Invalid: A workflow enters the block outside a step, on another thread than that of its function.
             Conflict: `RUN_CIRCLE`, the holders all wait for this block or for each other.
             QuotaExceeded: `PERMIT_QUOTA`, the store has too many waiters or keys.
-            Unavailable: `BEHIND`, not all nodes have been upgraded.
         """
         return self._inner.limit(limit, key=key, units=units)
 
@@ -2802,7 +2797,6 @@ class SyncAgent:
             NotFound: there never was such an agent.
             StaleOwner: another client holds the lease.
             Invalid: this object is on a branch.
-            Unavailable: `BEHIND`, not all nodes are upgraded to this version.
         """
         return self._portal.run(self._inner.erase(wait_s=wait_s, idempotency_key=idempotency_key, timeout_s=timeout_s))
 

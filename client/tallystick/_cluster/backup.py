@@ -10,7 +10,7 @@ import grpc
 
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
-from tallystick._rpc.retry import Failure, failure_of
+from tallystick._rpc.retry import failure_of
 from tallystick.errors import Unavailable
 from tallystick.v1 import backup_pb2
 
@@ -37,7 +37,7 @@ async def stream_backup(
 
     Args:
         with_documents: include the documents of contexts. A node without documents refuses, if the cluster has any.
-        encrypted_only: skip nodes that are not encrypted. Those of older versions send a plain backup nevertheless.
+        encrypted_only: skip nodes that are not encrypted.
         check: an encrypted node verifies every row before it sends them.
         timeout_s: how long to look for a node that can make a backup, without the time to make it.
 
@@ -72,9 +72,6 @@ async def stream_backup(
                     yield part.data
             except grpc.aio.AioRpcError as rpc:
                 raise_if_cancelled(before)
-                if rpc.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    older = Unavailable(f"{endpoint.address} runs an older version, which cannot make backups")
-                    raise AttemptError(Failure(older)) from rpc
                 raise AttemptError(failure_of(rpc, writes=False, endpoint=endpoint.address)) from rpc
             except TimeoutError:
                 raise Unavailable(f"{endpoint.address} sent nothing for {STALL_S:g} s") from None

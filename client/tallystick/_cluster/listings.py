@@ -13,7 +13,6 @@ from tallystick._model.log import Consistency, Revision
 from tallystick._model.names import PAUSES, QUESTIONS
 from tallystick._rpc.calls import Calls
 from tallystick._shared.paged_read import PagedRead
-from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import lease_pb2, state_pb2
 
 _PAGE: Final = 500
@@ -44,11 +43,6 @@ async def list_newest_agents(
         request.before.CopyFrom(convert.revision_message(before))
     while True:
         page = await read.send(lambda node: node.state.ListAgents, request)
-        if not page.is_newest_first:
-            raise Unavailable(
-                "newest_first works only once all nodes are upgraded to the version of this client",
-                reason=Reason.BEHIND,
-            )
         for message in page.agents:
             if is_listed(message.agent.agent, prefix):
                 yield convert.agent_info(message)

@@ -2,7 +2,7 @@
 them back as `bytes`.
 
 JSON has no bytes, so they are stored as a string that begins with the character U+FDD0. Nodes, schemas, the command
-line, exports and older clients see this string, and no operation can reach into it. Writing the string back with these
+line and exports see this string, and no operation can reach into it. Writing the string back with these
 tools keeps the bytes.
 
 Bytes of which at least two thirds are printable ASCII, such as JSON or msgpack, are stored as `\\ufdd0bytes:` and one

@@ -222,13 +222,7 @@ snapshot: Final = _fields(
 
 
 def state_digest(message: state_pb2.ReadResponse) -> StateDigest:
-    """Convert the response to a read of only the digest.
-
-    Raises:
-        Corrupt: the digest is missing, since the node is older than this client.
-    """
-    if not message.state_digest:
-        raise Corrupt("the node sent no digest: upgrade the node to the version of this client")
+    """Convert the response to a read of only the digest."""
     return StateDigest(message.seq, message.state_digest, message.hash, revision(message.header.revision))
 
 

@@ -25,7 +25,7 @@ END_S: Final = 0.2
 CLOSE_S: Final = 1.0
 """How long closing a stream waits for gRPC to confirm that it is cancelled."""
 UNSUPPORTED_S: Final = 60.0
-"""Time after which a node without this service is asked again: it may have been upgraded."""
+"""Time after which a server without this service is asked again."""
 FRAME_BYTES: Final = 4 * 1024 * 1024
 """Largest message on a TCP connection for calls; a larger one closes it."""
 FRAMES_FROM_CALL: Final = 8

@@ -2,7 +2,8 @@
 
 A separate gRPC call costs more CPU than a node needs for an append. `MultiplexedChannel` therefore replaces the channel
 of the stubs. Its calls use a gRPC stream, and later a TCP connection with frames, which costs less. Large requests, and
-calls to older nodes, remain separate gRPC calls. For a store in a folder, a Unix socket takes the place of TCP.
+calls to a server without the service, remain separate gRPC calls. For a store in a folder, a Unix socket takes the
+place of TCP.
 
 - A call ends like a separate gRPC call: with its answer, an `AioRpcError`, or the caller's cancellation.
 - When a connection fails, all its calls fail as UNAVAILABLE: writes among them may have been applied.
@@ -198,7 +199,7 @@ class _Method[RequestT, ResponseT]:
 
 
 class _SharedStream:
-    """A stream of responses on a connection for calls. At an older node, it becomes a gRPC stream of its own."""
+    """A stream of responses on a connection for calls. If it is refused there, it becomes a gRPC stream of its own."""
 
     def __init__(
         self, exchange: _CallExchange, call_id: int, deserialize: Callable[[bytes], Any], fall_back: Callable[[], Any]

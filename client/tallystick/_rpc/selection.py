@@ -1,7 +1,7 @@
 """Select parts of a state, and checkpoints by their metadata.
 
-Nodes do this, and the client for nodes of older versions, with the same results. Both work on JSON as it is stored, so
-the parts that they return are still to be decoded.
+Nodes do this, and so does the client if it needs the whole state anyway. Both work on JSON as it is stored, so the
+parts that they return are still to be decoded.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The calls of one read, which may have several pages, and may reach nodes that lack `ReadService`."""
+"""The calls of one read, which may have several pages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Protocol
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Answer, Method
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
 
 
@@ -24,7 +23,6 @@ class PagedRead:
         self.calls = calls
         self.consistency = consistency
         self._timeout_s = timeout_s
-        self._met_older_node = False
 
     def send[RequestT: _Request, AnswerT: Answer](
         self, method: Method[RequestT, AnswerT], request: RequestT
@@ -32,17 +30,3 @@ class PagedRead:
         """Send a request with the client's present session. Raises as `Calls.read`."""
         request.options.CopyFrom(self.calls.session.read_options(self.consistency))
         return self.calls.read(method, request, consistency=self.consistency, timeout_s=self._timeout_s)
-
-    async def send_if_supported[RequestT: _Request, AnswerT: Answer](
-        self, method: Method[RequestT, AnswerT], request: RequestT
-    ) -> AnswerT | None:
-        """Do the same, but return None once a node has not known the method. The next read asks again."""
-        if self._met_older_node:
-            return None
-        try:
-            return await self.send(method, request)
-        except Invalid as error:
-            if error.metadata.get("grpc_status") != "UNIMPLEMENTED":
-                raise
-        self._met_older_node = True
-        return None

@@ -427,7 +427,6 @@ class Agent:
 
         Raises:
             NotFound: the agent or the branch does not exist.
-            Unavailable: `BEHIND`, the node has an older version.
         """
         return await read_timeline(
             self._paged(consistency, timeout_s), self._ref, (first_seq, last_seq), samples, limit
@@ -473,8 +472,7 @@ class Agent:
             trace_id: An id of your own, such as that of a request, which is stored with the mutation.
             schema_version: The schema version that the state has from this mutation on. You rarely need it, since the
                 client sets the version that your program supports.
-            checkpoint: Also create a checkpoint with this name, atomically with the mutation. While a cluster is being
-                upgraded from version 1, the checkpoint is created by a second request.
+            checkpoint: Also create a checkpoint with this name, atomically with the mutation.
             metadata: A JSON object to store with the checkpoint.
             expected_seq: Refuse the write unless the log ends at this seq. Pass 0 to require an empty log.
             idempotency_key: A string of at most 64 bytes. Repeating the call with the same key returns the first result
@@ -1221,7 +1219,6 @@ class Agent:
             Invalid: A workflow enters the block outside a step, on another thread than that of its function.
             Conflict: `RUN_CIRCLE`, the holders all wait for this block or for each other.
             QuotaExceeded: `PERMIT_QUOTA`, the store has too many waiters or keys.
-            Unavailable: `BEHIND`, not all nodes have been upgraded.
         """
         return LimitBlock(limit, key, units)
 
@@ -1947,7 +1944,6 @@ class Agent:
             NotFound: there never was such an agent.
             StaleOwner: another client holds the lease.
             Invalid: this object is on a branch.
-            Unavailable: `BEHIND`, not all nodes are upgraded to this version.
         """
         if not wait_s >= 0:
             raise Invalid("wait_s must be at least 0 seconds", metadata={"field": "wait_s"})
@@ -2038,9 +2034,8 @@ class Agent:
     async def _append_after(
         self, seq: int, entry_hash: bytes, mutation: Mutation, key: str, timeout_s: float | None
     ) -> None:
-        """Append only if the log ends with this entry. Until all nodes can check its hash, only its seq counts."""
-        expected_hash = entry_hash if await writes.can_expect_hash(self._writer, timeout_s) else b""
-        await writes.append(self._writer, [mutation], None, None, seq, key, timeout_s, expected_hash)
+        """Append only if the log ends with this entry."""
+        await writes.append(self._writer, [mutation], None, None, seq, key, timeout_s, entry_hash)
 
     async def _withdraw_questions(self, branch: str | None) -> None:
         if not self.name.startswith(QUESTIONS):

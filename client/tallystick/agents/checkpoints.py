@@ -1,11 +1,7 @@
-"""Create, read, list, pin and delete the checkpoints of a log.
-
-Older nodes cannot filter checkpoints, so all of them are listed, and the filter is applied here.
-"""
+"""Create, read, list, pin and delete the checkpoints of a log."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import AsyncGenerator
 from typing import Final
 
@@ -15,7 +11,6 @@ from tallystick._model.log import (
     Checkpoint,
     Revision,
 )
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.selection import CheckpointFilter
 from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import track_point
@@ -99,8 +94,7 @@ async def delete(
         epoch=writer.fence.epoch,
         actor=writer.actor,
     )
-    with needs_upgraded_nodes("deleting checkpoints"):
-        answer = await writer.send(lambda node: node.retention.DeleteCheckpoints, request, timeout_s)
+    answer = await writer.send(lambda node: node.retention.DeleteCheckpoints, request, timeout_s)
     writer.calls.session.saw(answer.revision)
     return answer
 
@@ -131,16 +125,14 @@ class CheckpointSearch:
         self._read = read
         self._request = request
         self._left = limit
-        self._filter = CheckpointFilter(request.prefix, request.where)
+        CheckpointFilter(request.prefix, request.where)  # A mistake is refused at the call, before any request.
 
     async def results(self) -> AsyncGenerator[Checkpoint]:
         """Yield the checkpoints."""
         request, ref = self._request, self._request.agent
         while self._left != 0:
             request.limit = min(self._left or _PAGE, _PAGE)
-            page = await self._read.send_if_supported(lambda node: node.reads.FindCheckpoints, request)
-            if page is None:
-                page = await self._page_of_older_node()
+            page = await self._read.send(lambda node: node.reads.FindCheckpoints, request)
             found = page.checkpoints[: self._left]
             for message in found:
                 track_point(self._read, ref, message.seq, message.hash)
@@ -151,30 +143,3 @@ class CheckpointSearch:
                 self._left -= len(found)
             request.ClearField("before")  # that checkpoint may be deleted meanwhile; the range has its position
             request.range.CopyFrom(page.rest)
-
-    async def _page_of_older_node(self) -> reads_pb2.FindCheckpointsResponse:
-        request = self._request
-        if request.before:
-            named = state_pb2.GetCheckpointRequest(agent=request.agent, name=request.before)
-            answer = await self._read.send(lambda node: node.state.GetCheckpoint, named)
-            request.range.before = answer.checkpoint.revision.position
-        page = await self._oldest_in(request.range)
-        if not request.newest_first:
-            return page
-        newest = deque(page.checkpoints, maxlen=self._left)
-        while page.HasField("rest"):
-            page = await self._oldest_in(page.rest)
-            newest.extend(page.checkpoints)
-        return reads_pb2.FindCheckpointsResponse(checkpoints=reversed(newest))
-
-    async def _oldest_in(self, range_: reads_pb2.CheckpointRange) -> reads_pb2.FindCheckpointsResponse:
-        """Return the matches among the oldest checkpoints of a range."""
-        request = state_pb2.ListCheckpointsRequest(agent=self._request.agent, after_revision=range_.after, limit=_PAGE)
-        listed = await self._read.send(lambda node: node.state.ListCheckpoints, request)
-        inside = [each for each in listed.checkpoints if not range_.before or each.revision.position < range_.before]
-        page = reads_pb2.FindCheckpointsResponse(
-            checkpoints=[each for each in inside if self._filter.matches(each.name, each.metadata)]
-        )
-        if listed.more and inside and len(inside) == len(listed.checkpoints):
-            page.rest.after, page.rest.before = inside[-1].revision.position, range_.before
-        return page

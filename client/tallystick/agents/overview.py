@@ -7,7 +7,6 @@ from typing import Final
 from tallystick._model.json import check_text
 from tallystick._model.log import revision
 from tallystick._model.overview import Activity, AgentSummary, Overview, StopReason
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import page_size
 from tallystick.errors import Invalid
@@ -32,8 +31,7 @@ async def read_overview(
         limit=page_size("limit", limit),
         activity=reads_pb2.ACTIVITY_UNSPECIFIED if state is None else _NUMBERS[state],
     )
-    with needs_upgraded_nodes("an overview of agents by state"):
-        found = await read.send(lambda node: node.reads.GetOverview, request)
+    found = await read.send(lambda node: node.reads.GetOverview, request)
     counts = {_ACTIVITIES[each.activity]: each.agents for each in found.counts}
     agents = tuple(map(_summary, found.agents))
     return Overview(counts, agents, found.next_after, revision(found.revision), found.is_complete)

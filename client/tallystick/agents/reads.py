@@ -1,7 +1,4 @@
-"""Read agents' logs: the state at any point, parts of one or many states, and the mutations.
-
-Older nodes cannot select parts, so each state is read from them whole, and the parts are selected here.
-"""
+"""Read agents' logs: the state at any point, parts of one or many states, and the mutations."""
 
 from __future__ import annotations
 
@@ -32,8 +29,6 @@ from tallystick.v1 import common_pb2, lease_pb2, reads_pb2, state_pb2
 PAGE: Final = 500
 """The number of items that one request of a listing asks for."""
 _POINTS_PAGE: Final = 1000
-_OLDER_PAGE: Final = 20
-"""Agents that are listed at a time to read their states one by one."""
 _MAX_COUNT: Final = 2**63 - 1
 _MAX_PAGE_ITEMS: Final = 1000
 
@@ -183,12 +178,7 @@ class PartsRead:
     async def _page(self, points: Sequence[reads_pb2.ReadPoint]) -> reads_pb2.ReadStatesResponse:
         """Return the states at the first points, at least one."""
         request = reads_pb2.ReadStatesRequest(agent=self._ref, points=points, selection=self._parts.message)
-        page = await self._read.send_if_supported(lambda node: node.reads.ReadStates, request)
-        if page is not None:
-            return page
-        at = {field.name: value for field, value in points[0].ListFields()}
-        whole = await self._read.send(lambda node: node.state.Read, state_pb2.ReadRequest(agent=self._ref, **at))
-        return reads_pb2.ReadStatesResponse(header=whole.header, states=[self._parts.select(whole)])
+        return await self._read.send(lambda node: node.reads.ReadStates, request)
 
     async def _with_tail(self, request: state_pb2.ReadRequest) -> Snapshot:
         """Read the whole state, since only that call returns mutations with it."""
@@ -228,9 +218,7 @@ async def list_states(
     request = reads_pb2.ListStatesRequest(namespace=namespace, prefix=prefix, after=after, selection=parts.message)
     while left != 0:
         request.limit = min(left or PAGE, PAGE)
-        page = await read.send_if_supported(lambda node: node.reads.ListStates, request)
-        if page is None:
-            page = await _states_of_older_node(read, request, parts)
+        page = await read.send(lambda node: node.reads.ListStates, request)
         listed = [each for each in page.states if is_listed(each.agent, prefix)][:left]
         for each in listed:
             _track_state(read, (each.agent, MAIN), each, is_at_end=True)
@@ -292,26 +280,6 @@ def _log_point(at: int | str | datetime) -> reads_pb2.ReadPoint:
     if isinstance(at, datetime):
         return reads_pb2.ReadPoint(time_unix_ms=to_unix_ms(at))
     return reads_pb2.ReadPoint(seq=count("seq", at))
-
-
-async def _states_of_older_node(
-    read: PagedRead, request: reads_pb2.ListStatesRequest, parts: Parts
-) -> reads_pb2.ListStatesResponse:
-    names = state_pb2.ListAgentsRequest(
-        namespace=request.namespace, prefix=request.prefix, after=request.after, limit=min(request.limit, _OLDER_PAGE)
-    )
-    listed = await read.send(lambda node: node.state.ListAgents, names)
-    page = reads_pb2.ListStatesResponse(next_after=listed.agents[-1].agent.agent if listed.more else "")
-    for info in listed.agents:
-        try:
-            whole = await read.send(lambda node: node.state.Read, state_pb2.ReadRequest(agent=info.agent))
-        except NotFound:  # deleted since it was listed
-            continue
-        selected = parts.select(whole)
-        selected.agent = info.agent.agent
-        if not selected.parts or any(selected.parts):
-            page.states.append(selected)
-    return page
 
 
 async def describe_lease(read: PagedRead, ref: common_pb2.AgentRef) -> LeaseInfo:

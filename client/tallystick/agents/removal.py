@@ -12,7 +12,6 @@ from tallystick._model.log import (
     Consistency,
     Revision,
 )
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import request_at
@@ -75,12 +74,11 @@ async def erase(writer: Writer, idempotency_key: str | None, timeout_s: float | 
         epoch=writer.fence.epoch,
         actor=writer.actor,
     )
-    with needs_upgraded_nodes("erasing an agent"):
-        answer = await writer.send(lambda node: node.erasures.EraseAgent, request, timeout_s)
-        while not answer.number:  # the agent's lease has ended with it
-            answer = await writer.calls.write(
-                lambda node: node.erasures.EraseAgent, request, key=request.idempotency_key, timeout_s=timeout_s
-            )
+    answer = await writer.send(lambda node: node.erasures.EraseAgent, request, timeout_s)
+    while not answer.number:  # the agent's lease has ended with it
+        answer = await writer.calls.write(
+            lambda node: node.erasures.EraseAgent, request, key=request.idempotency_key, timeout_s=timeout_s
+        )
     writer.calls.session.saw(answer.revision)
     writer.calls.versions.forget(writer.name)
     writer.calls.observing.remove_log(writer.name)
@@ -104,7 +102,7 @@ async def compact(
     total: CompactedLog | None = None
     while True:
         key = f"compact:{request.before}:{request.hash.hex()}" if request.HasField("before") else ""
-        with needs_upgraded_nodes("compacting a log"), if_undecided(_WITH_KEY if key else _WITHOUT_KEY):
+        with if_undecided(_WITH_KEY if key else _WITHOUT_KEY):
             answer = await writer.calls.write(
                 lambda node: node.retention.CompactLog, request, key=key, timeout_s=timeout_s
             )

@@ -8,7 +8,6 @@ from datetime import datetime
 from tallystick._model.json import to_time
 from tallystick._model.listings import LeaseChange
 from tallystick._model.log import Revision, revision
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import count, page_size
 from tallystick.runs.step_values import StepStatus
@@ -135,8 +134,7 @@ async def read_timeline(
         samples=page_size("samples", samples),
         limit=page_size("limit", limit),
     )
-    with needs_upgraded_nodes("a timeline"):
-        found = await read.send(lambda node: node.reads.GetTimeline, request)
+    found = await read.send(lambda node: node.reads.GetTimeline, request)
     return Timeline(
         first_seq=found.first_seq,
         last_seq=found.last_seq,

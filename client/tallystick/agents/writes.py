@@ -14,7 +14,6 @@ from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
 from tallystick._model.log import (
     Appended,
-    Consistency,
     Mutation,
 )
 from tallystick._model.names import QUESTIONS
@@ -22,7 +21,6 @@ from tallystick._rpc.calls import Answer, Method
 from tallystick._rpc.for_run import for_run
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
-from tallystick._shared.paged_read import PagedRead
 from tallystick.errors import Refused
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.runs.scope import record_use
@@ -115,19 +113,11 @@ async def append(
     if chain is not None:
         calls.versions.mark_current(log, chain.version)
     if checkpoint is not None:
-        if not answer.HasField("checkpoint"):  # A cluster with a node of version 1 commits only the mutations.
+        if not answer.HasField("checkpoint"):  # The first append with this key had none.
             made = await writer.send(lambda node: node.state.Checkpoint, _separate_checkpoint(request), timeout_s)
             answer.checkpoint.CopyFrom(made.checkpoint)
         calls.session.saw(answer.checkpoint.revision)
     return convert.appended(answer)
-
-
-async def can_expect_hash(writer: Writer, timeout_s: float | None) -> bool:
-    """Return whether all nodes check an `expected_hash`. Raises `NotFound` if the log doesn't exist."""
-    read = PagedRead(writer.calls, Consistency.LINEARIZABLE, timeout_s)
-    request = state_pb2.ReadRequest(agent=writer.ref, digest_only=True)
-    head: state_pb2.ReadResponse = await read.send(lambda node: node.state.Read, request)
-    return head.can_expect_hash
 
 
 async def migrate(writer: Writer, timeout_s: float | None) -> Brought | None:

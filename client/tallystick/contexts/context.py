@@ -105,7 +105,7 @@ class Context:
         patience_s = min(OFFLINE_AFTER_S, timeout_s / 2)
         self._link = SyncLink(calls, contexts, writers, origin, self._state, store, patience_s=patience_s)
         self._delivery = Delivery(self.name, self._state, store, self._link.status, self._link.seek_majority)
-        self._stored = StoredContext(calls, contexts, writers, origin.ref, actor=origin.actor)
+        self._stored = StoredContext(calls, contexts, origin.ref, actor=origin.actor)
         self._past = SnapshotReader(calls, origin.ref)
         self._presence = ReplicaPresence(
             calls, origin.ref, actor=origin.actor, writer=self._state.writer_now, contacts=contexts.contacts
@@ -129,7 +129,7 @@ class Context:
             kept = StoredReplica()
         try:
             self._holder = await self._store.claims_holder(self._holder)
-            await self._link.supply.open(kept)
+            self._link.supply.open(kept)
             self._presence.continue_after(self._link.supply.presence_clock)
             self._runner = asyncio.create_task(self._synchronize())
             await self._wait_opened(is_held=bool(kept.guid) and self._origin.after is None)

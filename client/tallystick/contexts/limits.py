@@ -31,14 +31,8 @@ GROUP_SPAN_MS: Final = 1000
 UNANSWERED: Final = 256
 """Number of updates on a stream that the node has not acknowledged. Others wait in the outbox."""
 
-WRITERS_ASKED: Final = 8
-"""Number of writer ids requested at once, including spares for offline starts."""
-
 BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """Size of the updates that wait for the store's disk. Beyond it none are received, and edits are refused."""
-
-SPARES: Final = 4
-"""Number of spare writer ids in a durable store, for starts without a node."""
 
 PRESENCE_BYTES: Final = 8 * 1024
 """Size of one client's presence data, as JSON."""

@@ -60,14 +60,13 @@ class UpdateReceiver:
 
         Raises:
             AttemptError: the stream has ended.
-            Unavailable, Undecided: edits must be reapplied, and there is no writer id for them.
             Corrupt: pycrdt can't apply it.
             ReopenStream: it is of a new generation, to which nodes must first convert pending edits.
         """
         state, status = self._state, self._status
-        is_exchange, exchange = status.exchange is not None, status.exchange or FullResync()
+        exchange = status.exchange or FullResync()
         content, cursor = await self._read_whole()
-        writer = await supply.fresh(read_state_vector(cursor.state_vector), is_needed=is_exchange)
+        writer = supply.fresh(read_state_vector(cursor.state_vector))
         kept = await state.history() if exchange.needs_history else StoredReplica()
         await state.idle()
         # No `await` from here on, so that no edit comes in between.

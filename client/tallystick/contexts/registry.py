@@ -20,7 +20,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts
-from tallystick.errors import AlreadyExists, Denied, Invalid, Reason, Unavailable
+from tallystick.errors import AlreadyExists, Invalid, Reason
 from tallystick.v1 import common_pb2, context_pb2
 
 _WITH_GUID: Final = 'Repeat the call with `guid=bytes.fromhex(error.metadata["guid"])`.'
@@ -37,7 +37,6 @@ class Contexts:
         self._actor = actor
         self._consistency = consistency
         self._deleted: dict[bytes, None] = {}  # guids, oldest first
-        self._takes_keys = False
         self.contacts = LeaderContacts(calls)
 
     async def list(
@@ -143,35 +142,6 @@ class Contexts:
         if len(self._deleted) > MAX_DELETED:
             del self._deleted[next(iter(self._deleted))]
         return convert.revision(answer.revision)
-
-    async def key(self, name: str, given: str | None, timeout_s: float | None) -> str:
-        """Return the caller's idempotency key for a call on a context, or a new one; "" if a node would ignore it.
-
-        Raises:
-            Unavailable: `BEHIND`: a key was given, and not all nodes are upgraded.
-            Denied: a key was given, and the caller may not read the context.
-        """
-        key = self._calls.key(given)
-        if not self._takes_keys:  # once true, it stays so
-            newest = Consistency.LINEARIZABLE
-            request = context_pb2.DescribeContextRequest(
-                context=self._ref(name), options=self._calls.session.read_options(newest)
-            )
-            try:
-                answer = await self._calls.read(
-                    lambda node: node.contexts.DescribeContext, request, consistency=newest, timeout_s=timeout_s
-                )
-            except Denied:
-                if given:
-                    raise
-                return ""  # the call itself needs no right to read
-            self._takes_keys = answer.takes_keys
-        if given and not self._takes_keys:
-            message = (
-                "this call takes an idempotency key only once all nodes are upgraded to the version of this client"
-            )
-            raise Unavailable(message, reason=Reason.BEHIND)
-        return key if self._takes_keys else ""
 
     def has_deleted(self, guid: bytes) -> bool:
         """Return whether this client deleted the document."""

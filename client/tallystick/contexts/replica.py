@@ -95,10 +95,7 @@ class Replica:
             Unavailable: it has none.
         """
         if self._writer is None:
-            raise Unavailable(
-                "cannot edit without a writer id. Open the context in a `with` or `async with` block first. If it is "
-                "open, no id is left in the local store, and no node is reachable to assign one"
-            )
+            raise Unavailable("cannot edit without a writer id. Open the context in a `with` or `async with` block")
         return self._writer
 
     @property

@@ -171,8 +171,8 @@ class ReplicaState:
             self._time_unix_ms = None
         return edit.error
 
-    def take_writer(self, writer: int | None) -> None:
-        """Set the writer id of a replica that had none."""
+    def take_writer(self, writer: int) -> None:
+        """Give the replica another writer id."""
         self.replica.replace(writer, (self.replica.doc.get_update(),))
         self.notify_waiters()
 

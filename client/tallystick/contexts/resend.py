@@ -6,7 +6,7 @@
   the authors. Edits that are sent from here are recorded under this replica's actor.
 - It uses a stream of its own, since the node holds back the replica's stream at the first edit that it can't merge.
 - What is missing is one update, with edits of any writers. It is sent in fragments with the writer id 0 and
-  `RESENT_CAUSE`, and an empty fragment ends it. Older nodes refuse that id.
+  `RESENT_CAUSE`, and an empty fragment ends it.
 """
 
 from __future__ import annotations
@@ -183,8 +183,8 @@ class Resender:
     def _on_failure(self, error: TallystickError) -> None:
         if self._status.resend_failure is None:
             logger.warning(
-                "the cluster lacks edits of the context %r that the local copy has, and did not accept them; older "
-                "nodes never do. This is tried again: %s",
+                "the cluster lacks edits of the context %r that the local copy has, and did not accept them. "
+                "This is tried again: %s",
                 self._opening.context.name,
                 error,
             )

@@ -58,7 +58,7 @@ class RunEdits:
 
     def __init__(self, calls: ClientCalls, contexts: Contexts, namespace: str) -> None:
         self._calls, self._contexts, self._namespace = calls, contexts, namespace
-        self._writers = WriterIdClient(calls, namespace=namespace, actor=calls.actor)
+        self._writers = WriterIdClient(calls)
         self._replicas: dict[str, RunReplica] = {}
         self._unconfirmed: WeakKeyDictionary[Notes, dict[Note, None]] = WeakKeyDictionary()
 

@@ -2,10 +2,8 @@
 
 - Every commit is synced (WAL, `synchronous=FULL`). Writes added during a commit are part of the next one.
 - SQLite runs on its own thread, so the event loop never waits for the disk. `is_behind` bounds the waiting writes.
-- A spare writer id is deleted from the file, and that is synced, before it is used. Spares in a copied file are
-  dropped, because the original may use them (`_check_place`), and so is the id under which it claims tasks.
-- A file that was restored in place can't be distinguished
-  from the original; `WriterReuseDetector` finds its reused ids.
+- A copied file drops the id under which it claims tasks, because the original may use it (`_check_place`).
+- A file that was restored in place can't be distinguished from the original.
 - A lock on `<file>.lock` allows one open replica at a time, in this and other processes.
 """
 
@@ -32,11 +30,10 @@ from tallystick.contexts.store import AckLevel, RefusedRow, Row, StoredReplica
 from tallystick.errors import Conflict, Corrupt, Overloaded, Reason, Unavailable, error_for
 
 FORMAT: Final = 1
-"""Version of the file format. Files of other versions are refused. Older clients ignore the table `refused`."""
+"""Version of the file format. Files of other versions are refused."""
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS spares (writer INTEGER PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS sent (writer INTEGER PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS rows (
   id INTEGER PRIMARY KEY, content BLOB NOT NULL, is_local INTEGER NOT NULL, writer INTEGER NOT NULL,
@@ -100,30 +97,11 @@ class SqliteStore:
         await self.synced()
         return await self._on_thread(self._load)
 
-    async def take_spare(self) -> int | None:
-        return await self._on_thread(self._take_spare)
-
-    async def put_spares(self, writers: Sequence[int]) -> None:
-        self._write([("INSERT OR IGNORE INTO spares VALUES (?)", (writer,)) for writer in writers])
-        await self.synced()
-
-    async def spares(self) -> int:
-        return await self._on_thread(
-            lambda: int(self._connection().execute("SELECT count(*) FROM spares").fetchone()[0])
-        )
-
-    async def drop_spares(self) -> None:
-        self._write([("DELETE FROM spares", ())])
-        await self.synced()
-
     async def claims_holder(self, new: str) -> str:
         self._write([("INSERT OR IGNORE INTO meta VALUES ('claims_holder', ?)", (new,))])
         await self.synced()
         find = "SELECT value FROM meta WHERE name = 'claims_holder'"
         return await self._on_thread(lambda: str(self._connection().execute(find).fetchone()[0]))
-
-    def allow_drawn_writers(self) -> None:
-        self._write([("INSERT OR REPLACE INTO meta VALUES ('takes_drawn_writers', 1)", ())])
 
     def set_schema(self, schema: bytes) -> None:
         self._write([("INSERT OR REPLACE INTO meta VALUES ('schema', ?)", (schema,))])
@@ -265,11 +243,11 @@ class SqliteStore:
         place = _file_identity(self.path)
         found = db.execute("SELECT value FROM meta WHERE name = 'place'").fetchone()
         if found != (place,):
-            forget = [("DELETE FROM spares", ()), ("DELETE FROM meta WHERE name IN ('claims_holder', 'sent_id')", ())]
-            self._execute([*forget, ("INSERT OR REPLACE INTO meta VALUES ('place', ?)", (place,))])
+            forget = ("DELETE FROM meta WHERE name IN ('claims_holder', 'sent_id')", ())
+            self._execute([forget, ("INSERT OR REPLACE INTO meta VALUES ('place', ?)", (place,))])
 
     def _move_place(self, copy: sqlite3.Connection, path: Path) -> None:
-        """Keep the spares and claims of a file that is converted, although its inode changes."""
+        """Keep the claims of a file that is converted, although its inode changes."""
         if copy.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchall():
             # A copied file loses its place here: the new file may get the inode that its original has just freed.
             copy.execute("DELETE FROM meta WHERE name = 'place' AND value != ?", (_file_identity(self.path),))
@@ -300,16 +278,8 @@ class SqliteStore:
             rows=rows,
             pending=pending,
             sent={writer for (writer,) in db.execute("SELECT writer FROM sent")},
-            takes_drawn_writers=bool(meta.get("takes_drawn_writers")),
             reported_id=meta.get("reported_id", 0),
         )
-
-    def _take_spare(self) -> int | None:
-        line = self._connection().execute("SELECT min(writer) FROM spares").fetchone()
-        if line[0] is None:
-            return None
-        self._execute([("DELETE FROM spares WHERE writer = ?", (line[0],))])
-        return int(line[0])
 
     def _execute(self, statements: Sequence[Statement]) -> None:
         db = self._connection()

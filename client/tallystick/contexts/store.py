@@ -80,7 +80,6 @@ class StoredReplica:
         rows: updates applied since.
         pending: local edits that no majority has acknowledged; some may be part of the base.
         sent: writer ids under which edits were sent.
-        takes_drawn_writers: all nodes accept writer ids that replicas draw.
         sent_id: id up to which edits were sent; None unless the last process closed the store.
         refused: edits that were refused; only `Store.open` reads them.
         reported_id: the refused edits up to this one were reported to the program.
@@ -93,7 +92,6 @@ class StoredReplica:
     rows: list[Row] = field(default_factory=list)
     pending: list[Row] = field(default_factory=list)
     sent: set[int] = field(default_factory=set)
-    takes_drawn_writers: bool = False
     sent_id: int | None = None
     refused: list[RefusedRow] = field(default_factory=list)
     reported_id: int = 0
@@ -135,28 +133,8 @@ class Store(Protocol):
         """Return the current content."""
         ...
 
-    async def take_spare(self) -> int | None:
-        """Remove and return a spare writer id, or None. It is never returned twice, even after a crash."""
-        ...
-
-    async def put_spares(self, writers: Sequence[int]) -> None:
-        """Add spare writer ids, for later starts without a node."""
-        ...
-
-    async def spares(self) -> int:
-        """Return the number of spare writer ids."""
-        ...
-
-    async def drop_spares(self) -> None:
-        """Remove all spare writer ids."""
-        ...
-
     async def claims_holder(self, new: str) -> str:
         """Return the id under which this replica claims tasks: `new`, unless the store already has one."""
-        ...
-
-    def allow_drawn_writers(self) -> None:
-        """Record that all nodes accept writer ids that replicas draw."""
         ...
 
     def set_schema(self, schema: bytes) -> None:
@@ -221,7 +199,6 @@ class MemoryStore:
     def __init__(self) -> None:
         self._kept = StoredReplica()
         self._size_bytes = 0
-        self._spares: list[int] = []
 
     @property
     def is_long(self) -> bool:
@@ -237,23 +214,8 @@ class MemoryStore:
     async def history(self) -> StoredReplica:
         return self._kept
 
-    async def take_spare(self) -> int | None:
-        return self._spares.pop(0) if self._spares else None
-
-    async def put_spares(self, writers: Sequence[int]) -> None:
-        self._spares.extend(writers)
-
-    async def spares(self) -> int:
-        return len(self._spares)
-
-    async def drop_spares(self) -> None:
-        self._spares.clear()
-
     async def claims_holder(self, new: str) -> str:
         return new
-
-    def allow_drawn_writers(self) -> None:
-        self._kept.takes_drawn_writers = True
 
     def set_schema(self, schema: bytes) -> None:
         self._kept.schema = schema
@@ -262,9 +224,7 @@ class MemoryStore:
         self._kept.sent.add(writer)
 
     def begin(self, guid: bytes, epoch: int, schema: bytes, base: bytes, pending: Sequence[Row]) -> None:
-        draws = self._kept.takes_drawn_writers
         self._kept = StoredReplica(guid, epoch, schema, base, pending=list(pending), sent=self._kept.sent)
-        self._kept.takes_drawn_writers = draws
         self._size_bytes = 0
 
     def add(self, row: Row) -> None:

@@ -44,7 +44,7 @@ from tallystick.contexts.node_records import (
 )
 from tallystick.contexts.presence import Presence
 from tallystick.contexts.registry import Contexts
-from tallystick.contexts.writer_ids import WriterIdClient, draw
+from tallystick.contexts.writer_ids import draw
 from tallystick.errors import Compacted, Corrupt, Invalid, TallystickError, Unavailable, Undecided
 from tallystick.v1 import common_pb2, context_pb2
 
@@ -80,12 +80,11 @@ class StoredContext:
         self,
         calls: ClientCalls,
         contexts: Contexts,
-        writers: WriterIdClient,
         ref: context_pb2.ContextRef,
         *,
         actor: str,
     ) -> None:
-        self._calls, self._contexts, self._writers = calls, contexts, writers
+        self._calls, self._contexts = calls, contexts
         self._ref, self._actor = ref, actor
         self._past = SnapshotReader(calls, ref)
 
@@ -255,7 +254,7 @@ class StoredContext:
             request.agent.CopyFrom(common_pb2.AgentRef(namespace=self._ref.namespace, agent=agent, branch=branch))
         if after is not None:
             request.after.CopyFrom(after.message())
-        request.idempotency_key = key = await self._contexts.key(self.name, idempotency_key, timeout_s)
+        request.idempotency_key = key = self._calls.key(idempotency_key)
         with nullcontext() if key else if_undecided(_SAVE_WITHOUT_KEY):
             answer = await self._calls.write(
                 lambda node: node.contexts.SaveVersion, request, key=key, timeout_s=timeout_s
@@ -289,10 +288,7 @@ class StoredContext:
         """Do the same as `restore`, and also return the idempotency key."""
         check_text(cause=cause)
         point = _at_message(at)
-        if given:
-            key = await self._contexts.key(self.name, given, timeout_s)
-        else:
-            key = await _new_restore_key(self._writers, point, timeout_s)
+        key = self._calls.key(given)
         request = context_pb2.RestoreContextRequest(
             context=self._ref, at=point, writer=writer_of(key, point), actor=self._actor, cause=cause or "restore"
         )
@@ -324,9 +320,6 @@ class StoredContext:
         Earlier states, authors and overlaps are gone afterwards; named versions stay. A node that does not answer has
         an `error` in the result: trim again when it is back.
 
-        Raises:
-            Unavailable: `BEHIND`: not all nodes are upgraded.
-
         Example:
             for node in await client.stored_context("plan").trim():
                 print(node.node_id, node.error or node.size_after_bytes)
@@ -352,7 +345,7 @@ class StoredContext:
             Undecided: the context may have been compacted: repeat the call with `metadata["idempotency_key"]`.
         """
         request = context_pb2.CompactContextRequest(context=self._ref, actor=self._actor)
-        request.idempotency_key = key = await self._contexts.key(self.name, idempotency_key, timeout_s)
+        request.idempotency_key = key = self._calls.key(idempotency_key)
         with nullcontext() if key else if_undecided(_COMPACT_WITHOUT_KEY):
             answer = await self._calls.write(
                 lambda node: node.contexts.CompactContext, request, key=key, timeout_s=timeout_s
@@ -363,9 +356,6 @@ class StoredContext:
 
     async def late_edits(self, *, timeout_s: float | None = None) -> LateEdits:
         """Return the edits that nodes kept aside at a compaction, because they could not convert them.
-
-        Raises:
-            Unavailable: `BEHIND`: not all nodes are upgraded.
 
         Example:
             for edit in (await stored.late_edits()).edits:
@@ -514,27 +504,14 @@ def _at_message(at: At) -> context_pb2.At:
     return context_pb2.At(number=at)
 
 
-# Idempotency keys of restores. Nodes recognize a repeated restore by its writer id, so each key stands for one.
-# A key that the client makes names an id that the cluster assigned, which nodes of every version accept. Any other key
-# is hashed to an id in the range that replicas draw from.
-
-
 class RestoreNotReceived(Undecided, Unavailable):
     """A restore was made, but has not reached the replica. Programs catch it as either of its bases."""
 
 
-async def _new_restore_key(writers: WriterIdClient, at: context_pb2.At, timeout_s: float | None) -> str:
-    """Return a key for a new restore. Raises `Unavailable` if no majority answers."""
-    try:
-        writer = await writers.take(timeout_s=timeout_s)
-    except Undecided as error:  # it concerns only the ids
-        raise Unavailable(f"nothing was restored, since no writer id was assigned: {error.message}") from error
-    return f"restore-{writer}-{_digest('', at)[:8]}"
-
-
 def writer_of(key: str, at: context_pb2.At) -> int:
-    """Return the writer id of a restore. The same key has another one for another `at`."""
+    """Return the writer id by which nodes recognize a repeated restore. A key has another one for another `at`."""
     check_text(idempotency_key=key)
+    # A key from the error of an earlier release names its id, and must not restore a second time.
     made = re.fullmatch(rf"restore-([0-9]{{1,16}})-{_digest('', at)[:8]}", key)
     return int(made[1]) if made else draw(lambda: _digest(key, at))
 

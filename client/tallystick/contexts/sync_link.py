@@ -102,7 +102,7 @@ class SyncLink:
         self._patience_s = patience_s
         self._patient_until_s = 0.0
         self.status = SyncStatus(origin.after)
-        self.supply = WriterIdPool(calls, writers, origin.ref.name, state, store, self.status)
+        self.supply = WriterIdPool(calls, writers, origin.ref.name, state, self.status)
         self.schema = _WantedSchema(origin.ref.name, origin.schema, state)
         self._reuse = WriterReuseDetector(state, store, self.supply)
         opening = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self.supply.incarnation)
@@ -113,7 +113,6 @@ class SyncLink:
         self._patient_until_s = self._calls.runtime.clock() + self._patience_s
         resend = partial(self._resender.run, lambda: None if self._stream is None else self._stream.endpoint)
         async with LongLivedTasks() as tasks:
-            tasks.start("writer ids", self.supply.run, restarts=True)
             tasks.start("resending", resend, restarts=True)
             try:
                 while self._state.error is None and not self._calls.closed:
@@ -144,7 +143,7 @@ class SyncLink:
         except AttemptError as attempt:
             calls.failed(endpoint, attempt.failure)
             await self._on_failure(attempt.failure)
-        except (Unavailable, Undecided) as error:  # the client is closed, or there is no writer id
+        except (Unavailable, Undecided) as error:  # the client is closed
             await self._on_failure(Failure(error))
         except Corrupt as error:  # pycrdt could not apply an update: fetch the full document
             status.exchange = status.exchange or FullResync()
@@ -300,9 +299,6 @@ class SyncLink:
             info = first.moved.info
         else:
             info = first.opened.info
-            if first.opened.takes_drawn_writers and not self.status.takes_drawn_writers:
-                self.status.takes_drawn_writers = True
-                self._store.allow_drawn_writers()
             self._calls.answered(endpoint, first.opened.header)
             if not self._state.guid and self._calls.contexts_session.is_ahead_of(first.opened.header.revision):
                 text = f"{endpoint.address} has not yet applied the newest changes of contexts"
@@ -395,8 +391,8 @@ class _WantedSchema:
             different.append('"strict"')
         if different:
             logger.warning(
-                "context %r keeps its schema, which differs from the given one in: %s. Only valid new roots are added, "
-                "once all nodes are upgraded; for other changes use a new root or context",
+                "context %r keeps its schema, which differs from the given one in: %s. Only valid new roots are added; "
+                "for other changes use a new root or context",
                 self._name,
                 ", ".join(different),
             )

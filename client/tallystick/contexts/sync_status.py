@@ -26,7 +26,6 @@ class SyncStatus:
         node_may_lag: a stream has resumed at a node that isn't known to have all that the replica had then. Its cursors
             may leave out edits that another node has acknowledged.
         is_draining: edits of the previous generation are being sent; updates of others are ignored.
-        takes_drawn_writers: all nodes accept writer ids that replicas draw.
     """
 
     after: Cursor | None
@@ -39,7 +38,6 @@ class SyncStatus:
     has_caught_up: bool = False
     node_may_lag: bool = False
     is_draining: bool = False
-    takes_drawn_writers: bool = False
 
     def caught_up(self, cursor: context_pb2.Cursor) -> None:
         """Record that the replica has all edits of the node."""

@@ -8,9 +8,10 @@ Two different updates under one id permanently lose the edits of one side.
   process, but each process has its own ids.
 - A process that is resumed from a machine snapshot, and sends as much on its old stream as the original process did, is
   not detected: the clocks are the same.
-- After a detected reuse, spare ids in the store and in the client are discarded too.
+- After a detected reuse, the ids that the client keeps are discarded too.
 - Edits that wait from an earlier process are sent as they are if it drew its id: every process, also one with a copy of
-  the store, draws another, so the node has either the same edits or none.
+  the store, draws another, so the node has either the same edits or none. Only stores of earlier releases have edits
+  under ids that a cluster assigned.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class WriterReuseDetector:
         Args:
             is_moved: the node has a later generation, so all unsent edits are reapplied.
         """
-        await self._supply.drop()
+        self._supply.drop()
         kept = await self._store.history()
         state = self._state
         guilty = (row.first_id or row.id for row in state.outbox.rows if is_moved or row.writer in reused)

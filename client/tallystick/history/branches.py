@@ -12,11 +12,9 @@ from tallystick._model.fields import Fields
 from tallystick._model.json import check_text, to_unix_ms
 from tallystick._model.listings import BranchInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import TallystickError
 from tallystick.history.agent_like import Point
-from tallystick.history.branch_point import BranchPoint, MergeBases, TakenBackMerge, find_branch_point
+from tallystick.history.branch_point import BranchPoint, MergeBases, TakenBackMerge
 from tallystick.v1 import branch_pb2, common_pb2, state_pb2
 
 PAGE: Final = 500
@@ -68,10 +66,7 @@ class Branches:
         request = branch_pb2.CopyAgentRequest(
             agent=self._ref, name=name, idempotency_key=key, expected_seq=expected_seq, actor=self._actor
         )
-        with needs_upgraded_nodes("copying an agent"):
-            answer = await self._calls.write(
-                lambda node: node.branches.CopyAgent, request, key=key, timeout_s=timeout_s
-            )
+        answer = await self._calls.write(lambda node: node.branches.CopyAgent, request, key=key, timeout_s=timeout_s)
         self._calls.session.saw(answer.revision)
         self._calls.versions.forget(name)
 
@@ -104,16 +99,9 @@ class Branches:
             other=branch_pb2.BranchPoint(branch=other.branch, seq=other.seq),
             options=self._calls.session.read_options(consistency),
         )
-        try:
-            answer = await self._calls.read(
-                lambda node: node.branches.FindMergeBase, request, consistency=consistency, timeout_s=timeout_s
-            )
-        except TallystickError as error:
-            if error.metadata.get("grpc_status") != "UNIMPLEMENTED":
-                raise
-            infos = {info.name: info async for info in self.list(consistency, timeout_s)}
-            common = find_branch_point(infos, points[0].branch, other.branch)
-            return MergeBases.of_branch_point(BranchPoint(common.branch, min(common.seq, points[0].seq, other.seq)))
+        answer = await self._calls.read(
+            lambda node: node.branches.FindMergeBase, request, consistency=consistency, timeout_s=timeout_s
+        )
         return _merge_bases(answer)
 
 
@@ -124,7 +112,7 @@ _merge_bases: Final = Fields()(
     bases=_branch_point,
     branch_point=_branch_point,
     taken_back=Fields(at=_branch_point)(branch_pb2.TakenBackMerge, TakenBackMerge),
-    omit=("header",),
+    omit=("header", "records_merges"),
 )
 
 

@@ -76,7 +76,7 @@ class BranchSource:
             merged_seq=found.other_merged,
             since=found.since,
             items_since=branch_point,
-            merged=MergedBranch(self._other.branch, theirs.seq, theirs.hash) if found.records_merges else None,
+            merged=MergedBranch(self._other.branch, theirs.seq, theirs.hash),
         )
 
     async def _merge_again(self, merge: TakenBackMerge) -> MergeAgain:

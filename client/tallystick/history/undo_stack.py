@@ -1,8 +1,8 @@
 """Find in a log what can be undone and redone.
 
 A mutation with `reverts` undoes the one of that seq, and undoing an undo is a redo. Mutations that were appended
-together are one change. Older nodes do not record that; in their logs, only adjacent mutations that revert the same one
-are grouped.
+together are one change. Old logs do not record that; there, only adjacent mutations that revert the same one are
+grouped.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from starlette.requests import Request
@@ -12,7 +14,7 @@ from tallystick._model.json import ObjectLike
 from tallystick._model.log import MAIN, Appended, Checkpoint, Mutation
 from tallystick._shared.calls import calls_of
 from tallystick.agents import checkpoints, writes
-from tallystick.errors import Conflict, Invalid, NotFound, Reason, Unavailable
+from tallystick.errors import Conflict, Invalid, NotFound, Reason
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.v1 import common_pb2
 
@@ -56,24 +58,24 @@ class ConditionalWriter:
 
     async def append(self, mutation: Mutation, key: str | None) -> Appended:
         """Append a mutation, as `Agent.append_many` does."""
-        return await writes.append(self._writer, [mutation], None, None, self._seq, key, None, await self._safe_hash())
+        with self._log_of_tag():
+            return await writes.append(self._writer, [mutation], None, None, self._seq, key, None, self._hash)
 
     async def checkpoint(self, name: str, metadata: ObjectLike | None, key: str | None) -> Checkpoint:
         """Create a checkpoint, as `Agent.checkpoint` does."""
         writer = self._writer
         request = writes.checkpoint_request(name, metadata, writer.calls.observing.record(writer.name, writer.branch))
-        request.expected_hash = await self._safe_hash()
-        return await checkpoints.create(writer, request, self._seq, key, None)
+        request.expected_hash = self._hash
+        with self._log_of_tag():
+            return await checkpoints.create(writer, request, self._seq, key, None)
 
-    async def _safe_hash(self) -> bytes:
-        """Return the hash of the tag, once it is certain that no node would ignore it."""
-        if self._hash:
-            try:
-                is_checked = await writes.can_expect_hash(self._writer, None)
-            except NotFound:
-                metadata = {"head_seq": "0", "expected_seq": str(self._seq)}
-                raise Conflict("the tag belongs to a log that doesn't exist any more", metadata=metadata) from None
-            if not is_checked:
-                text = f"a {STATE_TAG} works only once all nodes are upgraded to the version of this server"
-                raise Unavailable(text, reason=Reason.BEHIND)
-        return self._hash
+    @contextmanager
+    def _log_of_tag(self) -> Iterator[None]:
+        """Report a missing log as a failed condition, if the tag has a hash."""
+        try:
+            yield
+        except NotFound as error:
+            if not self._hash or error.reason not in (Reason.AGENT_NOT_FOUND, Reason.BRANCH_NOT_FOUND):
+                raise
+            metadata = {"head_seq": "0", "expected_seq": str(self._seq)}
+            raise Conflict("the tag belongs to a log that doesn't exist any more", metadata=metadata) from None

@@ -6,8 +6,7 @@
     run_state   {TAG: state}
     id          the session's id, if the agent's name has only a hash of it
 
-The oldest items move to blocks only when the state is full. Version 0.2 knows no blocks. It fails at their number
-instead of returning a part of the history, and can still add items and read the newest ones.
+The oldest items move to blocks only when the state is full.
 
 Each tag is random. A write that removes a value first deletes its tag, and so is refused unless the value is still the
 one that was read. `expected_seq` alone is not enough: a session that is cleared and filled again repeats its seqs.

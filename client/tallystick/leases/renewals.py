@@ -2,7 +2,6 @@
 
 - Leases of equal duration are due at the same times. These times differ between clients, to spread the load.
 - A lost lease fails alone. Without an answer, all renewals of the request fail, and each lease retries.
-- With a node of an older version, leases are renewed one by one.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tallystick._rpc import call_limits
 from tallystick._util.routines import routine
 from tallystick.errors import Reason, TallystickError, error_for
 from tallystick.leases.watchdog import Watchdog
@@ -78,7 +76,6 @@ class Renewals:
         self._phase: float | None = None
         self._waiting: list[_Renewal] = []
         self._sending: set[asyncio.Task[None]] = set()
-        self._unsupported_until_s = 0.0
 
     def next_time_s(self, renewed_s: float, period_s: float) -> float:
         """Return when a lease is due again: 0.1 to 1.1 periods later, together with others of its period."""
@@ -106,17 +103,14 @@ class Renewals:
         The request has the shortest time limit of its leases, so it may fail earlier than `timeout_s`. Raises as
         `renew_single`.
         """
-        now_s = self._calls.runtime.clock()
-        ends_s = now_s + (self._calls.timeout_s if timeout_s is None else timeout_s)
-        if now_s >= self._unsupported_until_s:
-            loop = asyncio.get_running_loop()
-            renewal = _Renewal(request, ends_s, loop.create_future())
-            if not self._waiting:
-                loop.call_later(GATHER_S, self._send)
-            self._waiting.append(renewal)
-            if await renewal.is_renewed:
-                return
-        await self.renew_single(request, self._remaining_s(ends_s))
+        ends_s = self._calls.runtime.clock() + (self._calls.timeout_s if timeout_s is None else timeout_s)
+        loop = asyncio.get_running_loop()
+        renewal = _Renewal(request, ends_s, loop.create_future())
+        if not self._waiting:
+            loop.call_later(GATHER_S, self._send)
+        self._waiting.append(renewal)
+        if not await renewal.is_renewed:
+            await self.renew_single(request, self._remaining_s(ends_s))
 
     def _send(self) -> None:
         waiting, self._waiting = self._waiting, []
@@ -136,10 +130,7 @@ class Renewals:
                     lambda node: node.leases.RenewLeases, request, key="", timeout_s=timeout_s
                 )
         except TallystickError as error:
-            is_unsupported = error.metadata.get("grpc_status") == "UNIMPLEMENTED"
-            if is_unsupported:
-                self._unsupported_until_s = self._calls.runtime.clock() + call_limits.UNSUPPORTED_S
-            if is_unsupported or error.reason is Reason.DENIED:  # the right to one agent must not end the other leases
+            if error.reason is Reason.DENIED:  # the right to one agent must not end the other leases
                 for renewal in renewals:
                     renewal.resolve(is_renewed=False)
             for renewal in renewals:

@@ -397,7 +397,7 @@ class Reconciler:
             if not was_begun:
                 mutations = made or [mutation for entry in batch for mutation in entry.mutations]
                 first = replace(first, attempt=log.message(mutations, first.key, expected_seq))
-                await self._store_entries([first], has_batch=len(batch) > 1)
+                await self._store_entries([first])
             seq = await log.send(first.attempt, self._timeout_s)
         except Unavailable:
             if not was_begun and self._tentative in (entry.number for entry in batch):
@@ -432,9 +432,9 @@ class Reconciler:
         present = (self._round.get(entry.number) for entry in entries)
         await self._store_entries([replace(entry, fate=Fate.REFUSED, reason=str(why.reason)) for entry in present])
 
-    async def _store_entries(self, entries: Sequence[Entry], *, has_batch: bool = False) -> None:
+    async def _store_entries(self, entries: Sequence[Entry]) -> None:
         async def keep() -> None:
-            await self._run(lambda: self._file.update(*entries, has_batch=has_batch))
+            await self._run(lambda: self._file.update(*entries))
             for entry in entries:
                 self._round.put(entry)
 

@@ -6,9 +6,6 @@
 - One thread at a time may use this class.
 - The cost of an append does not grow with the state, which is in a row of its own. The table `meta` therefore must not
   be `WITHOUT ROWID`, as older clients made it: there SQLite reads the state to compare names.
-- `meta` has the schema version of the base, which older clients ignore.
-- The file has format 1, which released clients read, except while an attempt contains several entries (`batches.py`). A
-  client without support for that would append them twice.
 """
 
 from __future__ import annotations
@@ -33,11 +30,8 @@ from tallystick.errors import Conflict, Corrupt, Invalid, Overloaded, QuotaExcee
 from tallystick.outbox.entries import Base, Entry, Fate
 from tallystick.v1 import state_pb2
 
-FORMAT: Final = 1
-"""Format of a file in which each attempt contains one entry."""
-
-BATCH_FORMAT: Final = 2
-"""Format of a file with an attempt that may contain several entries. Newer formats are refused."""
+FORMAT: Final = 2
+"""An attempt may contain several entries (`batches.py`), unlike in format 1. Newer formats are refused."""
 
 MAX_ENTRIES: Final = 100_000
 """Maximum number of entries that are queued or refused."""
@@ -88,7 +82,6 @@ class OutboxStorage:
         self._path, self._owner = path, owner
         self._file = StoreFile(path, keys)
         self._db: sqlite3.Connection | None = None
-        self._attempts: set[int] = set()  # entries with an attempt in the file
         self._sizes: dict[int, int] = {}  # of queued and refused entries
         self._held_bytes = 0
 
@@ -119,8 +112,8 @@ class OutboxStorage:
                     known = {"format": str(FORMAT).encode(), "owner": self._owner.encode(), "id": new_id}
                     self._write_meta(_NEW | known)
         self._check_owner()
-        with suppress(Overloaded):  # appends are only slower without it
-            self._rebuild_meta()
+        with suppress(Overloaded):  # The file works without it, but appends may be slower.
+            self._upgrade()
         for entry in self.entries():
             self._count(entry)
         return self._get("id")
@@ -212,18 +205,11 @@ class OutboxStorage:
         self._count(entry)
         return entry
 
-    def update(self, *entries: Entry, has_batch: bool = False) -> None:
-        """Store the new data of entries, all or none.
-
-        Args:
-            has_batch: an entry has an attempt that also contains other entries.
-        """
+    def update(self, *entries: Entry) -> None:
+        """Store the new data of entries, all or none."""
         rows = [_row(entry, _encode_request(entry.mutations)) for entry in entries]
         with self._convert_errors(), self._transaction():
-            if has_batch:
-                self._write_meta({"format": str(BATCH_FORMAT).encode()})
             self._connection().executemany("INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
-            self._end_attempts([entry.number for entry in entries if not entry.attempt])
         for entry in entries:
             self._count(entry)
 
@@ -244,10 +230,8 @@ class OutboxStorage:
 
     def _check_owner(self) -> None:
         owner, found = self._get("owner").decode(), self._get("format").decode()
-        if found not in (str(FORMAT), str(BATCH_FORMAT)):
-            raise Invalid(
-                f"the outbox {self._path} has format {found}, but this client reads formats up to {BATCH_FORMAT}"
-            )
+        if found not in ("1", str(FORMAT)):
+            raise Invalid(f"the outbox {self._path} has format {found}, but this client reads formats up to {FORMAT}")
         if owner != self._owner:
             raise Invalid(f"the outbox {self._path} belongs to {owner}, not to {self._owner}")
 
@@ -260,39 +244,31 @@ class OutboxStorage:
                 metadata={"limit": str(MAX_ENTRIES), "limit_bytes": str(MAX_BYTES)},
             )
 
-    def _rebuild_meta(self) -> None:
-        """Convert the table `meta` of older clients. They can read the new one too."""
+    def _upgrade(self) -> None:
+        """Give a file of an earlier release this format, and convert its table `meta`."""
         with self._convert_errors():
             made = self._connection().execute("SELECT sql FROM sqlite_master WHERE name = 'meta'").fetchone()
             if made is None:  # SQLite found the table, but not its name in the schema
                 raise Corrupt(f"the outbox {self._path} is damaged: its schema lacks a table")
-            if "WITHOUT ROWID" not in made[0]:
-                return
             with self._transaction():
-                for statement in _REBUILD_META.split(";"):
-                    self._connection().execute(statement)
+                if "WITHOUT ROWID" in made[0]:
+                    for statement in _REBUILD_META.split(";"):
+                        self._connection().execute(statement)
+                if int(self._get("format")) != FORMAT:
+                    self._write_meta({"format": str(FORMAT).encode()})
 
     def _delete(self, numbers: Sequence[int]) -> None:
         self._connection().executemany("DELETE FROM entries WHERE number = ?", [(number,) for number in numbers])
-        self._end_attempts(numbers)
-
-    def _end_attempts(self, numbers: Sequence[int]) -> None:
-        """Restore format 1 if no entry is left with an attempt. Runs within a transaction."""
-        if self._attempts and self._attempts.issubset(numbers):
-            self._write_meta({"format": str(FORMAT).encode()})
 
     def _count(self, entry: Entry) -> None:
-        """Update the sizes and attempts in memory after an entry was written."""
+        """Update the sizes in memory after an entry was written."""
         self._remove_sizes([entry.number])
-        if entry.attempt:
-            self._attempts.add(entry.number)
         if entry.fate in (Fate.QUEUED, Fate.REFUSED):
             self._sizes[entry.number] = entry.size_bytes
             self._held_bytes += entry.size_bytes
 
     def _remove_sizes(self, numbers: Sequence[int]) -> None:
         for number in numbers:
-            self._attempts.discard(number)
             self._held_bytes -= self._sizes.pop(number, 0)
 
     def _write_base(self, base: Base) -> None:
@@ -372,7 +348,7 @@ def _meta_rows(values: dict[str, bytes]) -> list[tuple[str, bytes]]:
 
 
 def _base_mark(seq: int, state_json: bytes) -> bytes:
-    """Return a text that belongs to a base: an older client writes another base, and leaves its schema version."""
+    """Return a text that belongs to a base: an older client may have replaced it, and left its schema version."""
     return b"%d" % _sum(str(seq).encode(), state_json)
 
 

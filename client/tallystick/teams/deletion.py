@@ -10,7 +10,6 @@ from tallystick._cluster.listings import list_agents
 from tallystick._model.log import Consistency
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of, prefix_of_questions
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import TallystickError
 from tallystick.v1 import team_pb2
@@ -26,10 +25,9 @@ async def delete_team(calls: ClientCalls, request: team_pb2.DeleteTeamRequest, t
     """
     count = 0
     while True:
-        with needs_upgraded_nodes("deleting several agents at once"):
-            answer = await calls.write(
-                lambda node: node.teams.DeleteTeam, request, key=request.idempotency_key, timeout_s=timeout_s
-            )
+        answer = await calls.write(
+            lambda node: node.teams.DeleteTeam, request, key=request.idempotency_key, timeout_s=timeout_s
+        )
         calls.session.saw(answer.revision)
         await forget_deleted(calls, request.namespace, answer.deleted, request.actor, timeout_s)
         count += len(answer.deleted)

@@ -14,7 +14,6 @@ from tallystick._model.json import check_text
 from tallystick._model.log import MAIN, Mutation, Operation
 from tallystick._model.owned_names import owner_of
 from tallystick._rpc.for_run import for_run
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls
 from tallystick.causality.read_tracker import REQUEST_BYTES, NewReads
 from tallystick.errors import Invalid, Refused
@@ -301,13 +300,11 @@ class TeamTransaction:
         calls, key, timeout_s = self._calls, self._request.idempotency_key, self._timeout_s
         if not (deletions or self._prefixes):
             return await calls.write(lambda node: node.teams.Transact, self._request, key=key, timeout_s=timeout_s), ()
-        # A method of its own: an older node would ignore new fields, and append without deleting.
         prefixes = sorted(self._prefixes)
         request = team_pb2.TransactAndDeleteRequest(
             transaction=self._request, agents=deletions, prefixes=prefixes, owners=filter(None, map(owner_of, prefixes))
         )
-        with needs_upgraded_nodes("deleting agents in a transaction"):
-            answer = await calls.write(lambda node: node.teams.TransactAndDelete, request, key=key, timeout_s=timeout_s)
+        answer = await calls.write(lambda node: node.teams.TransactAndDelete, request, key=key, timeout_s=timeout_s)
         return answer.transaction, answer.deleted
 
     async def _forget(self, deleted: Sequence[str]) -> None:

@@ -43,7 +43,7 @@ from tallystick.testing.history import Call, Consistency, History, Kind, Operati
 from tallystick.testing.linearizability import check_linearizability
 from tallystick.testing.models import Model, agent_log, append_only_list, counter, register
 from tallystick.testing.report import Budget, CheckFailed, Report, Verdict, Violation, steps
-from tallystick.testing.revision_check import check_revisions, check_witness
+from tallystick.testing.revision_check import check_revisions
 from tallystick.testing.sessions import check_sessions
 from tallystick.testing.watches import Event, Stream, check_watch
 
@@ -125,7 +125,6 @@ __all__ = [
     "check_revisions",
     "check_sessions",
     "check_watch",
-    "check_witness",
     "counter",
     "eventually",
     "fault_lists",

@@ -262,9 +262,6 @@ class LocalCluster(LocalProcesses):
         )
         return self._added(client, name, node_id, history)
 
-    connect_beside = connect_via
-    """The older name of `connect_via`."""
-
     def _client_environment(self, name: str, place: str, only: str | None = None) -> _RoutedEnvironment:
         with self.links.changing() as rules:
             end = rules.add_client(name, place)

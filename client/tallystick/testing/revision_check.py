@@ -191,7 +191,3 @@ def _replay_violation(misfit: Operation, asked: Sequence[Operation], placed: Seq
     meant = [op for op in asked if op.key == misfit.key and op.changes and op.argument == misfit.result is not None]
     lines += [f"  its value was written by: {op}" for op in meant[:1] if misfit.kind == "read"]
     return Violation("replay", "\n".join(lines), (*before, misfit))
-
-
-check_witness = check_revisions
-"""The older name of `check_revisions`."""

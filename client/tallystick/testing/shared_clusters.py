@@ -24,7 +24,7 @@ HEAL_S: Final = 20.0
 NAMESPACE_CHARS: Final = 40
 """A namespace has this much of the test's name."""
 
-_CONNECTS: Final = {"connect": 0, "connect_via": 1, "connect_beside": 1}
+_CONNECTS: Final = {"connect": 0, "connect_via": 1}
 """The methods that make clients, with the position of their argument `namespace`."""
 
 

@@ -453,6 +453,3 @@ class SyncLocalCluster:
     def heal(self) -> None:
         """End all cuts, delays and losses, and `fail_next`. Held data arrives late, as if TCP had sent it again."""
         self._run(self._inner.heal())
-
-    connect_beside = connect_via
-    """The older name of `connect_via`."""

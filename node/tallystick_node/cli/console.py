@@ -92,8 +92,7 @@ async def _prepare(client: tallystick.Client) -> None:
         async with aclosing(client.namespaces()) as names:  # needs no right
             await anext(names, None)
     except tallystick.TallystickError as error:
-        if error.metadata.get("grpc_status") != "UNIMPLEMENTED":  # else an older node has answered
-            failure_for(error).show()
+        failure_for(error).show()
         return
     with suppress(tallystick.TallystickError):  # the page explains it
         await client.overview(limit=1)  # a node's first overview looks at all agents

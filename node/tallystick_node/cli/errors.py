@@ -16,7 +16,6 @@ Expected errors are printed as one sentence on stderr. A traceback means a bug.
 
 from __future__ import annotations
 
-import copy
 import errno
 import sys
 from enum import IntEnum
@@ -103,10 +102,6 @@ def _code_of(error: TallystickError) -> ExitCode:
 
 class Group(click.Group):
     """A command group that raises expected exceptions of its commands as `CliError`."""
-
-    def add_alias(self, name: str, command: click.Command) -> None:
-        """Add a second name for a command, such as the one that an earlier release gave it."""
-        self.add_command(copy.copy(command), name)
 
     def invoke(self, ctx: click.Context) -> object:
         """Run the command. Raises `CliError` for expected errors."""

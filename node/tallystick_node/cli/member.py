@@ -264,9 +264,6 @@ async def _transfer_leadership(connection: Connection, node_id: str | None, from
         click.echo(f"{leader} is the leader")
 
 
-member.add_alias("lead", transfer_leadership)
-
-
 async def wait_caught_up(
     client: tallystick.Client,
     node_id: str,

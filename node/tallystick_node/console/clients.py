@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from typing import Self
 
-from tallystick import Client, Reason, Unavailable
+from tallystick import Client
 from tallystick_node.console import limits
 
 
@@ -53,13 +53,3 @@ async def first_items[T](listing: AsyncGenerator[T], limit: int) -> tuple[list[T
                 return items, True
             items.append(item)
     return items, False
-
-
-@contextmanager
-def unless_too_old() -> Iterator[None]:
-    """Leave the block quietly if the nodes run a version without the call that it makes."""
-    try:
-        yield
-    except Unavailable as error:
-        if error.reason is not Reason.BEHIND:
-            raise

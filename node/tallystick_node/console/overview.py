@@ -23,7 +23,6 @@ from tallystick import (
     Question,
     Reason,
     Role,
-    Unavailable,
 )
 from tallystick._model.question_names import is_hold
 from tallystick.errors import REASONS
@@ -66,7 +65,6 @@ _CELLS: Final = {
     "detail": '<div class="ts-detail ts-muted" :title="props.row.detail"><bdi>{{ props.row.detail }}</bdi></div>',
     "age": '<span class="ts-muted" :title="props.row.time">{{ props.row.age }}</span>',
 }
-_TOO_OLD: Final = "The nodes run an older version, which cannot count agents by state. Upgrade them to see the states."
 _COUNTING: Final = "Still counting: some agents are missing."
 
 _TONES: Final = {
@@ -218,8 +216,8 @@ class _AgentsCard:
         self._next_after = ""
         with card("Agents"):
             self.job = view.keep(self._read, every_s=limits.QUIET_S)
-            self._caveat = muted("")
-            with ui.element().classes("ts-counts").props('role=group aria-label="Filter by state"') as self._tiles:
+            self._caveat = muted(_COUNTING)
+            with ui.element().classes("ts-counts").props('role=group aria-label="Filter by state"'):
                 self._counts = {state: self._draw_count(state) for state in _TONES}
             self._search = search_field("Agent name begins with", view.query.get("prefix", ""), self._go_to_start)
             self._table = ui.table(columns=[dict(column) for column in _AGENT_COLUMNS], rows=[], row_key="name")
@@ -281,10 +279,8 @@ class _AgentsCard:
             self.job.again()
 
     def _show_counts(self, page: _AgentPage) -> None:
-        self._caveat.text = _TOO_OLD if page.counts is None else _COUNTING
-        self._caveat.visible = page.counts is None or not page.is_complete
-        self._tiles.visible = page.counts is not None
-        for state, number in (page.counts or {}).items():
+        self._caveat.visible = not page.is_complete
+        for state, number in page.counts.items():
             if state in self._counts:
                 label = self._counts[state][1]
                 label.text = f"{number:,}"
@@ -307,42 +303,21 @@ class _AgentPage:
     """A page of agents.
 
     Attributes:
-        counts: None if the nodes are too old to count; the rows then have no state.
         next_after: the start of the next page; "" if this is the last.
         is_complete: False while the node is still counting.
     """
 
     rows: list[dict[str, str]]
-    counts: Mapping[Activity, int] | None
+    counts: Mapping[Activity, int]
     next_after: str
     is_complete: bool = True
 
 
 async def read_agents(client: Client, state: Activity | None, prefix: str, after: str) -> _AgentPage:
     """Return the agents with this state and name prefix that sort after `after`."""
-    try:
-        found = await client.overview(state=state, prefix=prefix, after=after, limit=limits.AGENTS)
-    except Unavailable as error:
-        if error.reason is not Reason.BEHIND:
-            raise
-        return await _read_from_older_nodes(client, prefix, after)
+    found = await client.overview(state=state, prefix=prefix, after=after, limit=limits.AGENTS)
     rows = [_agent_row(each.name, each.activity, each.seq, each.time, _agent_detail(each)) for each in found.agents]
     return _AgentPage(rows, found.counts, found.next_after, found.is_complete)
-
-
-async def _read_from_older_nodes(client: Client, prefix: str, after: str) -> _AgentPage:
-    agents, has_more = await first_items(client.agents(prefix=prefix, after=after), limits.AGENTS)
-    rows = [
-        _agent_row(
-            each.name,
-            None,
-            each.seq,
-            each.time,
-            _held_by(each.lease.holder if each.lease and each.lease.is_held else ""),
-        )
-        for each in agents
-    ]
-    return _AgentPage(rows, None, agents[-1].name if has_more else "")
 
 
 def _agent_detail(agent: AgentSummary) -> str:
@@ -357,11 +332,11 @@ def _held_by(name: str) -> str:
     return f"held by {holder(name)}" if name else ""
 
 
-def _agent_row(name: str, state: Activity | None, seq: int, time: datetime | None, detail: str) -> dict[str, str]:
+def _agent_row(name: str, state: Activity, seq: int, time: datetime | None, detail: str) -> dict[str, str]:
     return {
         "name": name,  # nodes accept only printable ASCII
-        "state": "" if state is None else state.name.lower(),
-        "tone": "" if state is None else _TONES[state],
+        "state": state.name.lower(),
+        "tone": _TONES[state],
         "seq": f"{seq:,}",
         "age": ago(time) if seq and time else "",
         "time": clock(time) if seq and time else "",

@@ -15,7 +15,7 @@ from tallystick._model.json import decode
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.console import formats, limits, paths
-from tallystick_node.console.clients import first_items, unless_too_old
+from tallystick_node.console.clients import first_items
 from tallystick_node.console.run_search import Filters, RunSearch
 from tallystick_node.console.runs_page import FailuresCard
 from tallystick_node.console.view import View
@@ -24,7 +24,6 @@ from tallystick_node.console.workflows import list_runs, prefix_and_agent, store
 
 _FAILED: Final = Filters(status="failed", since="24h")
 _DAY_MS: Final = 86_400_000
-_TOO_OLD: Final = "needs newer nodes"
 _PAUSED: Final = "The store was restored, and starts no run until you call `tallystick run resume`."
 _CAUSES: Final = {
     pb.TAKERS_NONE: "No worker takes this. Start one with `tallystick work`.",
@@ -32,15 +31,12 @@ _CAUSES: Final = {
 }
 
 
-async def read_backlog(client: Client, patterns: Sequence[str]) -> pb.GetBacklogResponse | None:
-    """Return the backlog of the agents that match a pattern, the oldest first, or None if the nodes are too old."""
+async def read_backlog(client: Client, patterns: Sequence[str]) -> pb.GetBacklogResponse:
+    """Return the backlog of the agents that match a pattern, the oldest first."""
     answers, merged = [], dict[str, pb.Backlog]()
     for prefix, agent in map(prefix_and_agent, patterns):
         request = pb.GetBacklogRequest(namespace=client.namespace, prefix=prefix, agent=agent)
-        with unless_too_old():
-            answers.append(await store_of(client).read(lambda stub: stub.GetBacklog, request))
-    if len(answers) < len(patterns):
-        return None
+        answers.append(await store_of(client).read(lambda stub: stub.GetBacklog, request))
     for each in sorted((each for answer in answers for each in answer.backlogs), key=lambda each: -each.age_ms):
         if merged.setdefault(each.workflow, each) is not each:
             merged[each.workflow].ready += each.ready
@@ -96,11 +92,7 @@ class Fleet:
         failed = await self._search.find(_FAILED, patterns)
         self._failed.show(len(failed.runs), "in the last 24 hours", "bad", has_more=failed.has_more)
         self._failures.show(failed, _FAILED, await view.patterns("write"))
-        if (backlog := await read_backlog(view.client, patterns)) is None:
-            for tile in (self._held, self._ready):
-                tile.show(None, _TOO_OLD)
-        else:
-            self._show_backlog(backlog)
+        self._show_backlog(await read_backlog(view.client, patterns))
         for pattern in patterns:
             if not self._box.visible and (await list_runs(view.client, pattern, 1)).runs:
                 self._box.visible = True
@@ -123,14 +115,13 @@ class Fleet:
             text(_CAUSES[backlog.takers]).classes("ts-small ts-warn")
 
     async def _read_workers(self) -> None:
-        workers, may_read = None, "*" in await self._view.patterns("read")
-        with unless_too_old():
-            workers = await self._view.client.workers() if may_read else None
+        may_read = "*" in await self._view.patterns("read")
+        workers = await self._view.client.workers() if may_read else None
         self._workers_card.visible, self._no_workers.visible = workers is not None, not workers
         self._workers.set(workers or [])
         self._box.visible |= bool(workers)
         if workers is None:
-            self._alive.show(None, _TOO_OLD if may_read else "needs the right to read all agents")
+            self._alive.show(None, "needs the right to read all agents")
         else:
             running = formats.count(sum(each.running for each in workers), "run")
             if (processes := len({formats.holder(each.name) for each in workers})) < len(workers):
@@ -144,8 +135,7 @@ class Fleet:
             self._usage_note.text = "To see the usage, you need the right to read all agents."
         elif began_s >= self._usage_due_s:
             request = pb.GetUsageRequest(namespace=view.namespace, period_ms=_DAY_MS)
-            with unless_too_old():
-                self._show_usage(await store_of(view.client).read(lambda stub: stub.GetUsage, request))
+            self._show_usage(await store_of(view.client).read(lambda stub: stub.GetUsage, request))
             self._usage_due_s = began_s + limits.USAGE_REST * (time.monotonic() - began_s)
 
     def _show_usage(self, found: pb.GetUsageResponse) -> None:
@@ -193,8 +183,7 @@ def draw_schedules(view: View) -> None:
     async def read() -> None:
         found: list[ScheduleInfo] = []
         for prefix in (each[:-1] for each in await view.patterns("read") if each.endswith("*")):
-            with unless_too_old():
-                found += (await first_items(view.client.schedules(prefix=prefix), limits.COUNTED_RUNS))[0]
+            found += (await first_items(view.client.schedules(prefix=prefix), limits.COUNTED_RUNS))[0]
         rows.set(sorted(found, key=lambda each: each.due))
         box.visible = bool(found)
 

@@ -6,12 +6,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from tallystick import Caller, Client, Denied, quote
-from tallystick_node.console.clients import unless_too_old
 
 
 async def read_caller(client: Client) -> Caller | None:
     """Return the identity of the console; None if it has none, or if the nodes have no rules."""
-    with suppress(Denied), unless_too_old():
+    with suppress(Denied):
         return await client.access.whoami()
     return None
 

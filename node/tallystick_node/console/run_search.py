@@ -14,7 +14,6 @@ from tallystick import Client, RunInfo, RunStatus
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.values import run_info
 from tallystick_node.console import limits
-from tallystick_node.console.clients import unless_too_old
 from tallystick_node.console.rights import narrowed
 from tallystick_node.console.workflows import Listing, error_text, prefix_and_agent, store_of
 
@@ -47,14 +46,13 @@ class RunSearch:
         self._errors: dict[tuple[int, int], str] = {}
 
     async def find(self, filters: Filters, patterns: Sequence[str] = ("*",)) -> Listing:
-        """Search among the agents that match a pattern of the access rules. Nodes before 0.3.0 have no runs."""
+        """Search among the agents that match a pattern of the access rules."""
         for name in filter(None, (filters.agent, f"{filters.prefix}*")):
             patterns = narrowed(patterns, name)
         found, known, self._errors = Listing(), self._errors, {}
         limit = limits.COUNTED_RUNS
         for pattern in patterns:
-            with unless_too_old():
-                await self._add(found, filters, pattern, len(found.runs) + limit, known)
+            await self._add(found, filters, pattern, len(found.runs) + limit, known)
         found.runs.sort(key=lambda run: run.created, reverse=True)
         return Listing(found.runs[:limit], found.has_more or len(found.runs) > limit)
 

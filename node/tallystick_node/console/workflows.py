@@ -21,7 +21,6 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import run_info
 from tallystick_node.console import formats, limits
-from tallystick_node.console.clients import unless_too_old
 
 IN_PROGRESS: Final = ("running", "waiting")
 
@@ -40,17 +39,16 @@ def prefix_and_agent(pattern: str) -> tuple[str, str]:
 
 
 async def list_runs(client: Client, pattern: str, limit: int, status: Iterable[str] | None = None) -> Listing:
-    """Return the newest runs of the agents that match a name, or a prefix and `*`. Older nodes have no runs."""
+    """Return the newest runs of the agents that match a name, or a prefix and `*`."""
     found, pages_left = Listing(), limits.RUN_PAGES
-    with unless_too_old():
-        async with aclosing(store_of(client).pages(*prefix_and_agent(pattern), "", status)) as pages:
-            async for page in pages:
-                taken = page.runs[: limit - len(found.runs)]
-                found.runs += [run_info(each, page.now_unix_ms, is_paused=page.is_paused) for each in taken]
-                found.has_more = len(taken) < len(page.runs) or bool(page.next_below)
-                pages_left -= 1
-                if len(found.runs) == limit or not pages_left:
-                    break
+    async with aclosing(store_of(client).pages(*prefix_and_agent(pattern), "", status)) as pages:
+        async for page in pages:
+            taken = page.runs[: limit - len(found.runs)]
+            found.runs += [run_info(each, page.now_unix_ms, is_paused=page.is_paused) for each in taken]
+            found.has_more = len(taken) < len(page.runs) or bool(page.next_below)
+            pages_left -= 1
+            if len(found.runs) == limit or not pages_left:
+                break
     return found
 
 

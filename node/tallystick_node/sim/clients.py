@@ -147,9 +147,6 @@ class Clients(Faults):
         )
         return self._added(client, name, node_id, history)
 
-    connect_beside = connect_via
-    """Another name of `connect_via`, as on `LocalCluster`."""
-
     def _connect_observer(self) -> None:
         self._observer = Client(
             [self.endpoint(node_id) for node_id in self.node_ids],

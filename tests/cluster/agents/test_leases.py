@@ -117,7 +117,7 @@ async def test_leases_renewed_together_outlive_the_leader(three: Cluster) -> Non
         leases = [client.agent(f"worker-{number}").lease(ttl_s=10) for number in range(20)]
         for lease in leases:
             await stack.enter_async_context(lease)
-        killed_s = client.outside.clock()
+        killed_s = client.runtime.clock()
         cluster.kill(await cluster.wait_for_leader())
         async with asyncio.timeout(WAIT_S):
             while min(lease._confirmed_s for lease in leases) < killed_s:

@@ -156,9 +156,9 @@ async def test_size_presence_and_upkeep(three: Cluster) -> None:
         await _fill(hers)
         hers.presence.set({"doing": EVIL})
         async with asyncio.timeout(WAIT_S):
-            while not await shell.json("who", "kept"):
+            while not await shell.json("presence", "kept"):
                 pass
-        assert "ann" in await shell.good("who", "kept")
+        assert "ann" in await shell.good("presence", "kept")
 
         size = await shell.json("describe", "kept")
         assert isinstance(size, dict)

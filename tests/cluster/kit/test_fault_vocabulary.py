@@ -21,7 +21,7 @@ BRIEF_S = 0.3
 VOCABULARY = (
     *("partition", "partitioned", "cut", "mend", "heal", "drop", "delay", "lose", "fail_next"),
     *("kill", "pause", "resume", "stop", "start", "restart", "rolling_restart"),
-    *("power_cut", "jump_clock", "fill_disk", "heal_disk", "connect", "connect_via", "connect_beside", "sleep"),
+    *("power_cut", "jump_clock", "fill_disk", "heal_disk", "connect", "connect_via", "sleep"),
 )
 ONLY_SIMULATED = {"connect": {"observe", "identity"}, "resume": {"clock_stood"}}
 SCENARIOS = []

@@ -2,10 +2,9 @@
 
 import pytest
 
-from tallystick import Invalid, Reason, Unavailable, ops
+from tallystick import Invalid, ops
 from tallystick._cluster import listings
 from tallystick.testing import SimCluster
-from tallystick.v1 import state_pb2
 from tallystick_node.storage.state import queries
 
 
@@ -30,13 +29,3 @@ def test_the_order_holds_across_pages_and_parts_of_the_search(monkeypatch):
 
     with SimCluster(nodes=1) as cluster:
         cluster.run(scenario)
-
-
-async def test_an_older_node_that_sorts_by_name_is_not_believed():
-    class OlderNode:
-        async def send(self, _method, _request):
-            return state_pb2.ListAgentsResponse(agents=[state_pb2.AgentInfo()])
-
-    with pytest.raises(Unavailable) as raised:
-        await anext(listings.list_newest_agents(OlderNode(), "default", "", None))
-    assert raised.value.reason is Reason.BEHIND

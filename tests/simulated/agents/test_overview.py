@@ -9,10 +9,10 @@ from contextlib import AsyncExitStack
 import pytest
 
 import tallystick
-from tallystick import Activity, Consistency, Invalid, Reason, Unavailable, ops
+from tallystick import Activity, Consistency, Invalid, Unavailable, ops
 from tallystick.runs.questions import question_log
 from tallystick.testing import SimCluster
-from tests.simulated.harness.reads import restart, run, without_service
+from tests.simulated.harness.reads import restart, run
 
 LIMITS = "tallystick_node.storage.limits"
 
@@ -263,15 +263,3 @@ def test_a_node_without_a_majority_answers_only_local_reads():
 
     with SimCluster(nodes=3, seed=1) as cluster:
         cluster.run(scenario)
-
-
-def test_older_nodes(monkeypatch):
-    without_service(monkeypatch)
-
-    async def scenario(_cluster, client):
-        for read in (client.overview, client.agent("a").timeline):
-            with pytest.raises(Unavailable, match="upgraded") as refused:
-                await read()
-            assert refused.value.reason is Reason.BEHIND
-
-    run(scenario)

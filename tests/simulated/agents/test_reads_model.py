@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tallystick import Compacted, Invalid, NotFound, Reason, Refused, ops
-from tests.simulated.harness.reads import keep_only, listed, restart, run, until_error, without_service
+from tests.simulated.harness.reads import keep_only, listed, restart, run, until_error
 
 SMALL_LIMITS = {
     "core.limits.PAGE_BYTES": 400,
@@ -167,7 +167,6 @@ async def check_listing(client, selection):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_older", [False, True], ids=["new", "older"])
 @settings(max_examples=25, deadline=None)
 @given(
     script=st.lists(steps, min_size=8, max_size=25),
@@ -175,7 +174,7 @@ async def check_listing(client, selection):
     searches=st.lists(filters, min_size=4, max_size=6),
     order=st.randoms(use_true_random=True),
 )
-def test_reads_equal_the_model(is_older, script, selection, searches, order):
+def test_reads_equal_the_model(script, selection, searches, order):
     async def scenario(cluster, client):
         for log in await play(cluster, client, script):
             await check_states(log, {}, order)
@@ -187,6 +186,4 @@ def test_reads_equal_the_model(is_older, script, selection, searches, order):
     with pytest.MonkeyPatch.context() as monkeypatch:
         for name, value in SMALL_LIMITS.items():
             monkeypatch.setattr(f"tallystick_node.{name}", value)
-        if is_older:
-            without_service(monkeypatch)
         run(scenario)

@@ -16,7 +16,7 @@ from tallystick_node.cli.agent import steps as step_commands
 from tallystick_node.cli.agent.listing import list_by_activity
 from tallystick_node.console.overview import read_agents
 from tests.simulated.harness.cli import Simulated
-from tests.simulated.harness.reads import restart, run, without_service
+from tests.simulated.harness.reads import restart, run
 
 
 @pytest.fixture(autouse=True)
@@ -154,16 +154,5 @@ def test_the_caller_gets_the_error_if_it_cannot_be_stored():
 
         with pytest.raises(KeyError):
             await asyncio.wait_for(client.agent("a").run(fails), 15)
-
-    run(scenario)
-
-
-def test_agents_are_listed_by_a_node_that_has_no_overview(monkeypatch, capsys):
-    without_service(monkeypatch)
-
-    async def scenario(cluster, client):
-        await client.agent("a").append(ops.set("/n", 1))
-        await listing._list(Simulated(cluster), "", 10, "")
-        assert json.loads(capsys.readouterr().out)["agent"] == "a"
 
     run(scenario)

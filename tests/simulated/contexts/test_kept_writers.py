@@ -91,8 +91,8 @@ def test_copies_of_a_process_draw_new_ids_and_few_are_kept(monkeypatch: pytest.M
                 forked.setattr(writer_ids, "getpid", lambda: os.getpid() + 1)
                 writers.append(await count(client))
             writers.append(await count(client))
-            later_ms = client.outside.unix_ms() + 60_000
-            monkeypatch.setattr(type(client.outside), "unix_ms", lambda _: later_ms)
+            later_ms = client.runtime.unix_ms() + 60_000
+            monkeypatch.setattr(type(client.runtime), "unix_ms", lambda _: later_ms)
             writers.append(await count(client))
             monkeypatch.setattr(writer_ids, "KEPT_WRITERS", 1)
             await count(client, name="other")

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -14,11 +13,9 @@ import pytest
 from tallystick import AlreadyExists, Client, Denied, Unavailable, Undecided
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.contexts.documents import restore
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.contexts.services import epoch_compaction
-from tallystick_node.versions import Since
 from tests.simulated.harness.lost_answers import lost_answer
 
 pytestmark = pytest.mark.slow
@@ -133,9 +130,6 @@ def test_the_error_of_a_restore_says_whether_it_may_have_happened() -> None:
                 await plan.restore("a", idempotency_key="back")
             assert isinstance(late.value, Unavailable)
             assert late.value.metadata["idempotency_key"] == "back"
-            client._writers.drop()
-            with pytest.raises(Unavailable, match="nothing was restored"):
-                await lost_answer(client, "AllocateWriters", plan.restore("a"))
 
     run(scenario)
 
@@ -230,33 +224,13 @@ def test_a_repeated_compaction_returns_the_first_result(own_key: str | None, mon
     run(scenario)
 
 
-def test_keys_are_refused_until_all_nodes_are_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replica, "version", Since.RENUMBERING)
-
-    async def scenario(client: Client) -> None:
-        await client.create_context("plan")
-        stored = client.stored_context("plan")
-        calls: dict[str, Callable[..., Awaitable[object]]] = {
-            "SaveVersion": partial(stored.save_version, "a"),
-            "CompactContext": stored.compact,
-        }
-        for request, call in calls.items():
-            assert "key" not in (await lost_answer(client, request, call())).advice
-        for call in (*calls.values(), partial(stored.restore, "a")):
-            with pytest.raises(Unavailable, match="once all nodes are upgraded"):
-                await call(idempotency_key="mine")
-
-    run(scenario)
-
-
-def test_a_compaction_without_a_key_needs_no_right_to_read() -> None:
+def test_a_compaction_needs_no_right_to_read() -> None:
     async def scenario(client: Client) -> None:
         await client.create_context("plan")
         stored = client.stored_context("plan")
         with patch.object(client._calls, "read", side_effect=Denied("no right to read")):
             assert (await stored.compact()).info.epoch == 2
-            with pytest.raises(Denied):
-                await stored.compact(idempotency_key="mine")
+            assert (await stored.compact(idempotency_key="mine")).info.epoch == 3
 
     run(scenario)
 

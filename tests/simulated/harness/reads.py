@@ -1,4 +1,4 @@
-"""Helpers for tests of `ReadService`: nodes without it, and the calls that a node gets."""
+"""Helpers for tests of `ReadService`: one node, and the calls that a node gets."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections import Counter
 from tallystick import Mutation, RetentionPolicy, TallystickError, ops
 from tallystick._rpc.call_stream import _Method
 from tallystick.testing import SimCluster
-from tallystick_node.api.reads import ReadServicer
 
 
 def run(scenario, *, nodes=1):
@@ -17,11 +16,6 @@ def run(scenario, *, nodes=1):
 
     with SimCluster(nodes=nodes, seed=1, retention_every_s=1e6) as cluster:
         cluster.run(with_client)
-
-
-def without_service(monkeypatch):
-    """Nodes that start from now on lack the service, as those of the released version do."""
-    monkeypatch.setattr(ReadServicer, "add_to", lambda *_: None)
 
 
 def counted_calls(monkeypatch):

@@ -6,7 +6,6 @@ import pytest
 
 from tallystick import NotFound, ops
 from tallystick.history import MergeConflict
-from tallystick.history.branch_point import BranchPoint, find_branch_point
 from tallystick.testing import SimCluster
 
 
@@ -65,12 +64,6 @@ def test_the_base_is_where_the_two_parted_however_they_came_from_there() -> None
             await deep.append(ops.set("/deep", 1))
             early = await one.fork("early", at=2)
             await early.append(ops.set("/early", 1))
-            branches = {info.name: info async for info in main.branches()}
-            assert find_branch_point(branches, "main", "deep") == BranchPoint("main", 4)
-            assert find_branch_point(branches, "deep", "one") == BranchPoint("one", 5)
-            assert find_branch_point(branches, "one", "deep") == BranchPoint("one", 5)
-            assert find_branch_point(branches, "early", "deep") == BranchPoint("one", 2)
-            assert find_branch_point(branches, "early", "main") == BranchPoint("main", 2)
             await early.history.merge("deep")
             assert (await early.read()).state == {"1": 1, "2": 2, "3": 3, "4": 4, "one": 1, "deep": 1, "early": 1}
             await main.history.merge("early")

@@ -9,14 +9,10 @@ import asyncio
 import os
 import random
 
-import grpc
 import pytest
 
 from tallystick import Reason, Unavailable, Undecided, ops
 from tallystick.testing import SimCluster
-from tallystick_node.api.branches import BranchServicer
-from tallystick_node.api.retention import RetentionServicer
-from tallystick_node.api.teams import TeamServicer
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.storage.state.database import Database
 from tests.seeds.nemesis import Nemesis
@@ -194,19 +190,4 @@ async def assert_all_refused(client):
 @pytest.mark.slow
 def test_nothing_is_written_while_a_member_has_version_2(monkeypatch):
     monkeypatch.setattr(Replica, "version", 2)
-    play(lambda _, client: assert_all_refused(client))
-
-
-@pytest.mark.slow
-def test_a_node_without_the_methods_does_no_part_of_a_request(monkeypatch):
-    async def unimplemented(_servicer, _request, context):
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-
-    for servicer, methods in (
-        (TeamServicer, ("TransactAndDelete", "DeleteTeam")),
-        (RetentionServicer, ("CompactLog", "DeleteCheckpoints")),
-        (BranchServicer, ("CopyAgent",)),
-    ):
-        for method in methods:
-            monkeypatch.setattr(servicer, method, unimplemented)
     play(lambda _, client: assert_all_refused(client))

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any
 
-import grpc
 import pytest
 
 from tallystick import Client, Invalid, Lease, Reason, StaleOwner
@@ -107,37 +106,6 @@ def test_a_lease_released_during_its_renewal_does_not_affect_the_others(monkeypa
             await cluster.sleep(3 * TTL_S)
             assert [lease.is_lost for lease in leases] == [False, False, False]
             assert [lease.is_held for lease in leases] == [True, False, True]
-
-    run(scenario)
-
-
-@pytest.mark.long
-def test_nodes_that_renew_one_lease_at_a_time_are_asked_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    together, single = 0, 0
-    renew = LeaseServicer.RenewLease
-
-    async def unknown(_service: LeaseServicer, _request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        nonlocal together
-        together += 1
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-
-    async def counted(*args: Any) -> Any:
-        nonlocal single
-        single += 1
-        return await renew(*args)
-
-    monkeypatch.setattr(LeaseServicer, "RenewLeases", unknown)
-    monkeypatch.setattr(LeaseServicer, "RenewLease", counted)
-
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as client, AsyncExitStack() as stack:
-            leases = await hold(stack, client, 5)
-            await cluster.sleep(4 * TTL_S)
-            assert all(lease.is_held for lease in leases)
-            assert (together, single >= 5 * 10) == (1, True)
-            await cluster.sleep(60)  # nodes may have been upgraded: asked again
-            assert together == 2
-            assert all(lease.is_held for lease in leases)
 
     run(scenario)
 

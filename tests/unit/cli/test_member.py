@@ -143,8 +143,8 @@ async def test_whoever_is_down_can_be_removed() -> None:
 @pytest.mark.slow
 async def test_leadership_goes_where_it_is_sent() -> None:
     async with member_nodes() as (control, endpoints):
-        people = await run("member", "lead", "b", endpoint=endpoints)
-        programs = await run("member", "lead", "--json", endpoint=endpoints)
+        people = await run("member", "transfer-leadership", "b", endpoint=endpoints)
+        programs = await run("member", "transfer-leadership", "--json", endpoint=endpoints)
     assert (people.code, people.out) == (0, "b is the leader\n")
     assert programs.json() == {"leader_id": control.leader_id}
     assert control.handed_over_to == ["b", None]
@@ -176,7 +176,7 @@ async def test_each_failure_has_its_exit_code() -> None:
         ["member", "add", "d", "--client", "d:7420", "--peer", "d:7421", "--within", "0"],
         ["member", "remove"],
         ["member", "promote"],
-        ["member", "lead", "b", "c"],
+        ["member", "transfer-leadership", "b", "c"],
         ["member", "nonsense"],
     ],
 )
@@ -193,7 +193,7 @@ def _completed(words: str, place: int) -> set[str]:
 
 
 async def test_the_shell_completes_commands_and_node_ids() -> None:
-    assert {f"plain,{name}" for name in ("list", "add", "promote", "remove", "lead")} <= _completed(
+    assert {f"plain,{name}" for name in ("list", "add", "promote", "remove", "transfer-leadership")} <= _completed(
         "tallystick member ", 2
     )
     async with member_nodes(("a", "bb", "bc")) as (_, endpoints):

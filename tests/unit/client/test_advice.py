@@ -15,7 +15,6 @@ import tallystick
 from tallystick import Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick._folder import files
 from tallystick._rpc.endpoint import Endpoint, parse_address
-from tallystick._rpc.older_nodes import needs_upgrade, needs_upgraded_nodes
 from tallystick._rpc.retry import failure_of
 from tallystick._util.extras import install_advice
 from tallystick.errors import REASONS, error_for, sent_metadata
@@ -58,16 +57,8 @@ def test_a_file_in_use_needs_no_writer_id() -> None:
     assert "file of its own" in error_for("WRITER_IN_USE", "the outbox is open in another process").advice
 
 
-def test_a_node_that_is_too_old_is_told_from_one_that_catches_up() -> None:
-    assert needs_upgrade(error_for("BEHIND", "any text", {"why": "version"}))
-    assert needs_upgrade(error_for("BEHIND", "a workflow works only once all nodes are upgraded to this version"))
-    assert not needs_upgrade(error_for("BEHIND", "no majority confirmed context 'a newer node' in time"))
-
-
 def test_a_folder_gets_no_advice_for_clusters() -> None:
-    with pytest.raises(Unavailable) as older, needs_upgraded_nodes("an overview"):
-        raise failed(grpc.StatusCode.UNIMPLEMENTED, "/store")
-    assert older.value.reason is Reason.BEHIND and "End all programs" in failure_for(older.value).advice
+    assert "End all programs" in failure_for(failed(grpc.StatusCode.UNIMPLEMENTED, "/store")).advice
     assert "--timeout" in failure_for(failed(grpc.StatusCode.DEADLINE_EXCEEDED, "/store")).advice
     assert failure_for(failed(grpc.StatusCode.DEADLINE_EXCEEDED, "host:1")).advice == NOBODY
 

@@ -189,10 +189,9 @@ def test_plain_stores_and_sqlite3_work_beside_an_encrypted_store(tmp_path):
     assert sqlcipher.read_salt(tmp_path / "b") == sqlcipher.PLAIN_START
 
 
-async def test_a_converted_context_keeps_its_writer_ids_but_a_copy_does_not(tmp_path, monkeypatch):
+async def test_a_converted_context_keeps_its_claims_but_a_copy_does_not(tmp_path, monkeypatch):
     store = SqliteStore(tmp_path / "plan", "owner")
     await store.open()
-    await store.put_spares([7, 8])
     await store.claims_holder("first")
     await store.close()
     shutil.copy(tmp_path / "plan", tmp_path / "copy")
@@ -201,12 +200,12 @@ async def test_a_converted_context_keeps_its_writer_ids_but_a_copy_does_not(tmp_
     def is_new(path):
         return sqlcipher.read_salt(path) != sqlcipher.PLAIN_START
 
-    for name, expected in (("plan", (2, "first")), ("copy", (0, "second"))):
+    for name, expected in (("plan", "first"), ("copy", "second")):
         if name == "copy":  # its converted file gets the former inode of the original
             monkeypatch.setattr(sqlite_store, "_file_identity", lambda path: former if is_new(path) else "copy")
         store = SqliteStore(tmp_path / name, "owner", StoreKeys(A))
         await store.open()
-        assert (await store.spares(), await store.claims_holder("second")) == expected
+        assert await store.claims_holder("second") == expected
         await store.close()
     before = contents(tmp_path)
     for keys in (NO_KEYS, StoreKeys(B)):

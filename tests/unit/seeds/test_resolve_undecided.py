@@ -7,7 +7,7 @@ import pytest
 from tallystick.testing.history import JSON, History
 from tallystick.testing.models import append_only_list
 from tallystick.testing.report import Verdict, steps
-from tallystick.testing.revision_check import check_witness
+from tallystick.testing.revision_check import check_revisions
 from tests.seeds.resolve_undecided import resolve_undecided
 
 UNDECIDED = 12
@@ -36,7 +36,7 @@ def test_what_was_undecided_is_looked_up(last_read: JSON, verdict: Verdict) -> N
     places = {("list-0", "e7"): 3, ("list-0", "e3"): 4, ("list-0", "e5"): 9, ("other", "e1"): 8}
     history = resolve_undecided(asked(last_read), places, at_s=7.0)
     lists = history.select(lambda operation: operation.key == "list-0")
-    report = check_witness(lists, append_only_list(), budget=steps(100))
+    report = check_revisions(lists, append_only_list(), budget=steps(100))
     assert report.verdict is verdict, str(report)
 
 

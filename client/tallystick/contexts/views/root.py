@@ -70,7 +70,7 @@ class ReplicaAccess(Protocol):
         """Writer id of the replica. No other replica uses it.
 
         Raises:
-            Unavailable: there is no id yet, and no node is reachable to assign one.
+            Unavailable: the context isn't open yet.
         """
         ...
 
@@ -88,7 +88,7 @@ class ReplicaAccess(Protocol):
         """Group edits into one update. A nested transaction is part of the outer one.
 
         Raises:
-            Unavailable: there is no writer id, and no node is reachable to assign one.
+            Unavailable: the context isn't open yet.
             Overloaded: too many edits wait for a majority.
         """
         ...

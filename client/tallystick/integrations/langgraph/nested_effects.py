@@ -59,5 +59,5 @@ async def _first_user(client: Client, agent: str, path: str, user: str) -> objec
         try:
             return (await client.agent(agent).read(path=path, consistency=Consistency.LINEARIZABLE)).state
         except NotFound:
-            await client.agent(agent).append(ops.set(path, user))  # Nodes of older releases lack `ops.add`.
+            await client.agent(agent).append(ops.set(path, user))
             return user

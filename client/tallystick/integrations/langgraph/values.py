@@ -6,6 +6,7 @@ fingerprint of its list does: the fields of all elements, packed in one call at 
 
 from __future__ import annotations
 
+import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -21,8 +22,10 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.event_hooks import SerdeEvent, register_serde_event_listener
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
+from tallystick.agents import timeline
 from tallystick.errors import Invalid
 from tallystick.integrations._langgraph_format import ZLIB_DICTIONARY
+from tallystick.runs import questions, step_values, steps
 
 _ONLY_PLAIN: Final = (
     ormsgpack.OPT_NON_STR_KEYS
@@ -35,6 +38,16 @@ _ONLY_PLAIN: Final = (
 )
 
 _WINDOW_BITS: Final = -12
+
+# A stored value names the module of its class, and these modules have moved since 0.2.0.
+sys.modules.update(
+    {
+        "tallystick.agents.timeline_values": timeline,
+        "tallystick.runs.question": questions,
+        "tallystick.steps.steps": steps,
+        "tallystick.steps.values": step_values,
+    }
+)
 
 
 def _name(kind: type) -> str:

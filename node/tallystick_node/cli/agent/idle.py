@@ -9,15 +9,12 @@ from typing import Final
 import click
 
 from tallystick._model.log import Consistency
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._shared.calls import ClientCalls, calls_of
 from tallystick.teams.deletion import forget_deleted
 from tallystick.v1 import team_pb2
 from tallystick_node.cli.confirm import confirm
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.output import pluralize, write_json
-
-_FEATURE: Final = "deleting idle agents"
 
 
 async def delete_idle(
@@ -65,13 +62,12 @@ class _Search:
         request = self._request
         self.kept.clear()
         while True:
-            with needs_upgraded_nodes(_FEATURE):
-                page = await self._calls.read(
-                    lambda node: node.teams.FindIdleAgents,
-                    request,
-                    consistency=Consistency.LINEARIZABLE,
-                    timeout_s=None,
-                )
+            page = await self._calls.read(
+                lambda node: node.teams.FindIdleAgents,
+                request,
+                consistency=Consistency.LINEARIZABLE,
+                timeout_s=None,
+            )
             request.before_unix_ms, request.after = page.before_unix_ms, page.next_after
             reasons = {name: "--skip" if name.startswith(self._skipped) else why for name, why in page.agents.items()}
             self.kept.update(filter(None, reasons.values()))

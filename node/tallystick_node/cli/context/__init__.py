@@ -33,4 +33,3 @@ for _command in (
     *maintenance.COMMANDS,
 ):
     context.add_command(_command)
-context.add_alias("who", content.presence)

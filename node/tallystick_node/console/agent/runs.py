@@ -27,7 +27,7 @@ from tallystick._model.step_names import is_bookkeeping, is_error, readable_name
 from tallystick_node.console import formats, limits
 from tallystick_node.console.agent.log_reads import Head, read_mutation
 from tallystick_node.console.agent.rows import member
-from tallystick_node.console.clients import first_items, unless_too_old
+from tallystick_node.console.clients import first_items
 from tallystick_node.console.workflows import IN_PROGRESS, list_runs, value_text
 
 type Attempt = Step | TimelineStep
@@ -104,11 +104,10 @@ def unix_ms(time: datetime | None) -> int:
 
 
 async def read_recent_steps(agent: Agent, last_seq: int) -> list[TimelineStep]:
-    """Return the attempts near a seq and all that have no outcome, the oldest first. Older nodes give none."""
-    first_seq, steps = max(last_seq - limits.AGENT_ITEMS + 1, 1), set[TimelineStep]()
-    with unless_too_old():
-        found = await agent.timeline(first_seq=first_seq, last_seq=last_seq, samples=1, limit=limits.AGENT_ITEMS)
-        steps = {*found.steps, *found.open_steps}
+    """Return the attempts near a seq and all that have no outcome, the oldest first."""
+    first_seq = max(last_seq - limits.AGENT_ITEMS + 1, 1)
+    found = await agent.timeline(first_seq=first_seq, last_seq=last_seq, samples=1, limit=limits.AGENT_ITEMS)
+    steps = {*found.steps, *found.open_steps}
     return sorted(steps, key=lambda step: step.begun_seq)
 
 
@@ -121,9 +120,8 @@ async def read_doing(agent: Agent, head: Head, steps: Sequence[TimelineStep], qu
         if has_more:  # The run whose turn it is may be behind a long queue.
             active = await list_runs(agent.client, agent.name, 1, IN_PROGRESS)
             infos += [each for each in active.runs if each.id not in {other.id for other in infos}]
-        with unless_too_old():
-            named = (await agent.client.overview(prefix=agent.name, limit=1)).agents
-            summary = next((each for each in named if each.name == agent.name), None)
+        named = (await agent.client.overview(prefix=agent.name, limit=1)).agents
+        summary = next((each for each in named if each.name == agent.name), None)
     asked = [each for each in questions if each.branch == agent.branch]
     runs = [of_workflow(info, asked) for info in infos] + _plain_runs(steps, head.lease, asked)
     runs = _with_named_steps(sorted(runs, key=lambda run: -run.begun_ms), steps, head.lease)

@@ -35,16 +35,13 @@ class Shared:
         refuses: causes whose edits are refused, and why.
         refuses_streams: why new streams are refused.
         acks: the levels that are acknowledged.
-        takes_drawn_writers: whether replicas may draw their writer ids.
     """
 
     doc: pycrdt.Doc[pycrdt.Map[object]] = field(default_factory=lambda: pycrdt.Doc(client_id=7))
     guid: bytes = b"g" * 16
     epoch: int = 1
     number: int = 0
-    next_writer: int = 2**32
     exists: bool = True
-    takes_drawn_writers: bool = False
     refuses: dict[str, Reason] = field(default_factory=dict)
     refuses_streams: Reason | None = None
     refusal: Reason = Reason.MALFORMED_UPDATE
@@ -118,13 +115,6 @@ class Node(context_pb2_grpc.ContextServiceServicer):
     def __init__(self, shared: Shared) -> None:
         self.shared = shared
 
-    async def AllocateWriters(
-        self, request: context_pb2.AllocateWritersRequest, context: ServicerContext
-    ) -> context_pb2.AllocateWritersResponse:
-        first = self.shared.next_writer
-        self.shared.next_writer += request.count
-        return context_pb2.AllocateWritersResponse(header=_HEADER, first=first, count=request.count)
-
     async def CreateContext(
         self, request: context_pb2.CreateContextRequest, context: ServicerContext
     ) -> context_pb2.CreateContextResponse:
@@ -156,7 +146,6 @@ class Node(context_pb2_grpc.ContextServiceServicer):
                 header=_HEADER,
                 info=shared.info(),
                 cursor=shared.cursor(),
-                takes_drawn_writers=shared.takes_drawn_writers,
             )
         )
         if opening.epoch and opening.epoch < shared.epoch:

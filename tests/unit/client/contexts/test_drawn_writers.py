@@ -16,7 +16,7 @@ from tests.unit.client.contexts.test_sync_link import nowhere
 
 @pytest.fixture
 def shared() -> Shared:
-    return Shared(takes_drawn_writers=True)
+    return Shared()
 
 
 @pytest.fixture
@@ -42,7 +42,6 @@ async def test_each_start_can_edit_after_one_that_only_read(shared: Shared, clie
         assert plan.list("tasks").items() == [0, 1, 2, 3, 4, 5, "home"]
     assert len(writers) == 6
     assert all(is_drawn(writer) for writer in writers)
-    assert shared.next_writer == 2**32, "no id was asked for"
 
 
 async def test_a_copy_of_a_store_that_comes_back_later_repeats_nothing(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from pathlib import Path
 
 import pytest
@@ -59,37 +58,6 @@ async def test_rows_levels_and_base_are_there_again(tmp_path: Path) -> None:
     again.reached(local_id=4, quorum_id=4)
     assert (await again.history()).pending == []
     await again.close()
-
-
-async def test_a_spare_is_given_once(tmp_path: Path) -> None:
-    store = SqliteStore(tmp_path / "s.db", "me")
-    await store.open()
-    await store.put_spares([7, 8])
-    assert await store.take_spare() == 7
-    store._thread.submit(store._close).result()  # as if the process had been killed
-    again = SqliteStore(tmp_path / "s.db", "me")
-    await again.open()
-    assert [await again.take_spare(), await again.take_spare()] == [8, None]
-    await again.close()
-
-
-async def test_a_copy_gives_no_spare_of_the_original(tmp_path: Path) -> None:
-    path, copy = tmp_path / "plan.db", tmp_path / "copy.db"
-    store = SqliteStore(path, "me")
-    await store.open()
-    await store.put_spares([7, 8])
-    await store.close()
-    shutil.copy(path, copy)
-    copied = SqliteStore(copy, "me")
-    await copied.open()
-    assert await copied.take_spare() is None
-    await copied.put_spares([9])
-    await copied.close()
-    for there, given in ((path, 7), (copy, 9)):
-        store = SqliteStore(there, "me")
-        await store.open()
-        assert await store.take_spare() == given
-        await store.close()
 
 
 async def test_one_holder_of_one_owner_at_a_time(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ async def test_what_is_edited_comes_to_the_node_with_cause_and_time(shared: Shar
         assert plan.unsent == 0
     assert shared.content() == {"a": 1, "b": [2]}
     (update,) = shared.got
-    assert (update.cause, update.writer, update.epoch) == ("tool:plan", 2**32, 1)
+    assert (update.cause, update.writer, update.epoch) == ("tool:plan", plan.writer, 1)
     assert update.time_unix_ms > 1_600_000_000_000
 
 
@@ -271,7 +271,6 @@ async def test_what_a_store_holds_is_there_without_a_node(
     async with client.context("plan", store=path) as plan:
         plan.map("tasks")["a"] = 1
         await plan.flush()
-        await until(lambda: plan._link.supply.has_spares)
         first_writer = plan.writer
     async with nowhere(client) as alone, alone.context("plan", store=path) as plan:
         assert not plan.is_online
@@ -294,39 +293,37 @@ def nowhere(client: Client) -> Client:
     )
 
 
-@pytest.mark.parametrize("is_offline", [True, False])
-async def test_a_store_restored_from_an_old_copy_writes_under_no_id_that_was_used_since(
-    shared: Shared, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_offline: bool
+async def test_an_edit_that_an_earlier_release_left_under_a_reused_id_is_made_again(
+    shared: Shared, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(context_module, "OFFLINE_AFTER_S", 0.1)
-    path = tmp_path / "plan.db"
+    path, assigned = tmp_path / "plan.db", 2**32
     async with client.context("plan", store=path) as plan:
         plan.map("tasks")["a"] = 1
         await plan.flush()
-        await until(lambda: plan._link.supply.has_spares)
     old = path.read_bytes()
-    async with client.context("plan", store=path) as plan:
-        used = plan.writer
-        plan.map("tasks")["b"] = 2
-        plan.map("tasks")["b2"] = 2
-        await plan.flush()
-    path.write_bytes(old)  # in its place: no other file
-    if is_offline:
+    client._writers.drop()
+    with monkeypatch.context() as earlier:  # Both copies of the store had the same spare id.
+        earlier.setattr("tallystick.contexts.writer_ids.draw", lambda *_: assigned)
+        async with client.context("plan", store=path) as plan:
+            plan.map("tasks")["b"] = 2
+            plan.map("tasks")["b2"] = 2
+            await plan.flush()
+        path.write_bytes(old)
         async with nowhere(client) as alone, alone.context("plan", store=path) as plan:
-            assert plan.writer == used
+            assert plan.writer == assigned
             with plan.transaction("alone"):
                 plan.map("tasks")["c"] = 3
             await plan.flush(ack="disk")
+    client._writers.drop()
     shared.got.clear()
     async with client.context("plan", store=path) as plan:
         plan.map("tasks")["d"] = 4
         await plan.flush()
         assert plan.map("tasks").to_dict() == shared.content()
-        assert plan.writer != used
-    wanted = {"a": 1, "b": 2, "b2": 2, "d": 4} | ({"c": 3} if is_offline else {})
-    assert shared.content() == wanted
-    assert all(update.writer > used + 3 for update in shared.got)  # the spares of the copy are not used either
-    assert [update.cause for update in shared.got if update.cause] == (["alone"] if is_offline else [])
+    assert shared.content() == {"a": 1, "b": 2, "b2": 2, "c": 3, "d": 4}
+    assert all(update.writer != assigned for update in shared.got)
+    assert [update.cause for update in shared.got if update.cause] == ["alone"]
 
 
 async def test_a_process_that_goes_on_from_a_snapshot_of_its_machine_writes_under_another_id(
@@ -453,7 +450,7 @@ async def test_changes_end_when_the_node_refuses_the_replica_for_good(
         assert raised.value.reason is reason
 
 
-async def test_flush_says_why_if_an_older_node_does_not_take_back_what_it_lost(
+async def test_flush_says_why_if_a_node_does_not_take_back_what_it_lost(
     shared: Shared, client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(resend, "RESEND_AFTER_S", 0.01)

@@ -98,30 +98,8 @@ def test_an_append_costs_the_same_beside_a_large_state(tmp_path: Path) -> None:
     assert cost_s("large", 16_000_000) < 4 * cost_s("small", 100)
 
 
-def test_a_file_with_entries_that_are_sent_together_is_refused_by_clients_that_do_not_know_of_it(
-    tmp_path: Path,
-) -> None:
-    def file_format(file: OutboxStorage) -> bytes:
-        return file._get("format")
-
-    with opened(tmp_path / "a.outbox") as file:
-        first, second = (file.add(made(number), f"k{number}", made_offline=True) for number in range(2))
-        file.update(replace(first, attempt=b"one"))
-        assert file_format(file) == b"1"
-        file.update(replace(first, attempt=b"both"), has_batch=True)
-        assert file_format(file) == b"2"
-    with opened(tmp_path / "a.outbox") as file:
-        file.update(replace(second, fate=Fate.REFUSED))
-        assert file_format(file) == b"2"
-        file.update(replace(first, fate=Fate.APPENDED, seq=2))
-        assert file_format(file) == b"1"
-        file.update(replace(second, attempt=b"both"), has_batch=True)
-        file.start_reconciliation(Base(7, b"{}"), forget=[1, 2])
-        assert file_format(file) == b"1"
-
-
 @pytest.mark.parametrize("name", ["away", "crossed"])
-def test_a_file_of_version_0_1_0_is_opened_and_can_be_opened_by_it_again(tmp_path: Path, name: str) -> None:
+def test_a_file_of_version_0_1_0_is_opened_whole_and_gets_the_new_format(tmp_path: Path, name: str) -> None:
     path = tmp_path / f"{name}.outbox"
     with tarfile.open(RELEASED) as data:
         for member in data.getmembers():
@@ -146,10 +124,10 @@ def test_a_file_of_version_0_1_0_is_opened_and_can_be_opened_by_it_again(tmp_pat
     file.open(ID)
     assert len(file.entries()) == len(rows) and file.base() is not None
     file.close()
-    assert released() == before
-    with closing(sqlite3.connect(path)) as db, db:  # and writes it
-        db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", ("offline", values["offline"]))
-        assert db.execute("SELECT count(*) FROM meta").fetchone() == (len(values),)
+    rows_after, values_after = released()
+    assert values_after["format"].startswith(b"2")
+    assert (rows_after, values_after | {"format": values["format"]}) == before
+    with closing(sqlite3.connect(path)) as db, db:
         assert "WITHOUT ROWID" not in db.execute("SELECT sql FROM sqlite_master WHERE name = 'meta'").fetchone()[0]
     db.close()
 

@@ -101,7 +101,7 @@ async def test_the_node_hears_of_a_call_that_was_left_or_ran_out_of_time(serving
         assert await it.call(b"x", timeout=TIMEOUT_S) == b"<x>"
 
 
-async def test_an_older_node_gets_calls_of_their_own(serving) -> None:
+async def test_a_server_without_the_service_gets_calls_of_their_own(serving) -> None:
     async with serving(has_streams=False) as it:
 
         async def ask(request: bytes) -> bytes:

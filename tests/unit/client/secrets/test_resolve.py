@@ -112,7 +112,7 @@ async def test_a_value_is_cached_and_a_rotated_one_stays_redacted(client, source
     first, _ = await client.secrets.resolve([own, own])
     assert await client.secrets.resolve(own) == first
     second = await client.secrets.resolve(first, refresh=True)
-    later_s = client.outside.clock() + 61
+    later_s = client.runtime.clock() + 61
     monkeypatch.setattr(client.secrets._fetcher, "_clock", lambda: later_s)
     values = [each.reveal() for each in (first, second, await client.secrets.resolve(own))]
     assert values == [f"{VALUE}-{number}" for number in (1, 2, 3)]

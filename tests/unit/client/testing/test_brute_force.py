@@ -16,8 +16,8 @@ from tallystick.testing import (
     Verdict,
     append_only_list,
     check_linearizability,
+    check_revisions,
     check_sessions,
-    check_witness,
     counter,
     register,
 )
@@ -168,8 +168,8 @@ def test_an_undecided_write_explains_nothing_where_no_revision_is_free() -> None
         result=True,
         revision=1,
     )
-    assert check_witness([lost, swapped], register()).verdict is Verdict.INVALID
-    assert check_witness([lost, replace(swapped, revision=2)], register()).verdict is Verdict.VALID
+    assert check_revisions([lost, swapped], register()).verdict is Verdict.INVALID
+    assert check_revisions([lost, replace(swapped, revision=2)], register()).verdict is Verdict.VALID
 
 
 @pytest.mark.slow
@@ -178,7 +178,7 @@ def test_an_undecided_write_explains_nothing_where_no_revision_is_free() -> None
 def test_the_witness(seed: int, undecided_share: float, data: st.DataObject) -> None:
     history = right_history(seed, 6, clients=3, keys=1, undecided_share=undecided_share)
     history = [_spoilt(op, data) for op in history]
-    report = check_witness(history, register())
+    report = check_revisions(history, register())
     _agree(report.verdict, report.checked, _slow_witness(history))
 
 
@@ -189,7 +189,7 @@ def test_what_the_witness_accepts_is_linearizable(seed: int, undecided_share: fl
     history = right_history(seed, 40, clients=4, keys=2, undecided_share=undecided_share)
     if data.draw(st.booleans()):
         history = [_spoilt(op, data) for op in history]
-    if check_witness(history, register()):
+    if check_revisions(history, register()):
         assert check_linearizability(history, register())
 
 

@@ -136,7 +136,7 @@ import sys, types
 package = types.ModuleType("tallystick")
 package.__path__ = [sys.argv[1]]
 sys.modules["tallystick"] = package
-from tallystick.testing import check_linearizability, check_witness, check_sessions, check_watch, check_convergence
+from tallystick.testing import check_linearizability, check_revisions, check_sessions, check_watch, check_convergence
 loaded = {name for name in sys.modules if name.startswith("tallystick.") and not name.startswith("tallystick.testing")}
 print(sorted(loaded | (sys.modules.keys() & {"asyncio", "grpc", "orjson", "google.protobuf", "pycrdt", "pytest"})))
 """

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tallystick.testing import Operation, Verdict, append_only_list, check_witness, counter, register, steps
+from tallystick.testing import Operation, Verdict, append_only_list, check_revisions, counter, register, steps
 from tests.unit.client.testing.helpers import cas, failed, ok, read, right_history, undecided, write
 
 RIGHT: dict[str, list[Operation]] = {
@@ -78,20 +78,20 @@ WRONG: dict[str, tuple[list[Operation], set[str]]] = {
 
 @pytest.mark.parametrize("name", RIGHT)
 def test_right_histories_pass(name: str) -> None:
-    check_witness(RIGHT[name], register()).raise_unless_valid()
+    check_revisions(RIGHT[name], register()).raise_unless_valid()
 
 
 @pytest.mark.parametrize("name", WRONG)
 def test_wrong_histories_are_found(name: str) -> None:
     history, rules = WRONG[name]
-    report = check_witness(history, register())
+    report = check_revisions(history, register())
     assert report.verdict is Verdict.INVALID
     assert {violation.rule for violation in report.violations} == rules
 
 
 def test_who_was_told_nothing_binds_nobody() -> None:
     told = replace(undecided("write", 9, 0, revision=5), returned_s=1)
-    assert check_witness([told, read(None, 2, 3, 4), read(9, 4, 5, 5)], register())
+    assert check_revisions([told, read(None, 2, 3, 4), read(9, 4, 5, 5)], register())
 
 
 def test_increments_leave_no_room_between_neighbours() -> None:
@@ -99,17 +99,17 @@ def test_increments_leave_no_room_between_neighbours() -> None:
         return ok("increment", 1, result, began, ended, revision=revision)
 
     lost = undecided("increment", 1, 0)
-    assert check_witness([lost, add(1, 0, 1, 1), add(3, 2, 3, 3)], counter())
-    assert check_witness([lost, add(1, 0, 1, 1), add(3, 2, 3, 2)], counter()).verdict is Verdict.INVALID
+    assert check_revisions([lost, add(1, 0, 1, 1), add(3, 2, 3, 3)], counter())
+    assert check_revisions([lost, add(1, 0, 1, 1), add(3, 2, 3, 2)], counter()).verdict is Verdict.INVALID
     elsewhere = ok("increment", 1, 1, 0, 9, key="y", revision=2)
-    assert check_witness([lost, elsewhere, add(1, 0, 1, 1), add(3, 2, 3, 3)], counter()).verdict is Verdict.INVALID
+    assert check_revisions([lost, elsewhere, add(1, 0, 1, 1), add(3, 2, 3, 3)], counter()).verdict is Verdict.INVALID
 
 
 def test_a_list_in_the_order_of_revisions() -> None:
     appends = [ok("append", element, None, 0, 9, revision=element) for element in (1, 2, 3)]
-    assert check_witness([*appends, read([1, 2, 3], 10, 11, 3)], append_only_list())
+    assert check_revisions([*appends, read([1, 2, 3], 10, 11, 3)], append_only_list())
     for wrong in ([1, 3, 2], [1, 3], [1, 2, 2, 3], [1, 2, 3, 4]):
-        report = check_witness([*appends, read([*wrong], 10, 11, 3)], append_only_list())
+        report = check_revisions([*appends, read([*wrong], 10, 11, 3)], append_only_list())
         assert [violation.rule for violation in report.violations] == ["replay"]
 
 
@@ -118,16 +118,16 @@ def test_a_list_in_the_order_of_revisions() -> None:
 @pytest.mark.parametrize("undecided_share", [0.0, 0.05])
 def test_many_operations_of_many_clients(undecided_share: float) -> None:
     history = right_history(2, 20_000, clients=50, keys=20, undecided_share=undecided_share)
-    check_witness(history, register()).raise_unless_valid()
+    check_revisions(history, register()).raise_unless_valid()
     place = next(place for place in range(15_000, 20_000) if history[place].kind == "read")
     history[place] = replace(history[place], result="never written")
-    (violation,) = check_witness(history, register()).violations
+    (violation,) = check_revisions(history, register()).violations
     assert violation.operations[-1] == history[place]
 
 
 def test_the_text_says_whose_value_it_was() -> None:
     history = [write(1, 0, 1, 1), failed("write", 9, 2, 3), read(9, 4, 5, 2)]
-    (violation,) = check_witness(history, register()).violations
+    (violation,) = check_revisions(history, register()).violations
     assert violation.text.splitlines() == [
         "[4 .. 5] p read 'x' -> 9 @2 does not follow from the writes committed before it",
         "  the last write before it: [0 .. 1] p write 'x' 1 -> null @1",
@@ -137,15 +137,15 @@ def test_the_text_says_whose_value_it_was() -> None:
 
 def test_out_of_budget_is_not_a_pass() -> None:
     history = RIGHT["undecided, late"]
-    report = check_witness(history, register(), budget=steps(2))
+    report = check_revisions(history, register(), budget=steps(2))
     assert (report.verdict, report.unfinished) == (Verdict.UNKNOWN, ("x",))
-    assert check_witness([write(1, 0, 1, 1)], register(), budget=steps(0)), "nothing to search, nothing to spend"
+    assert check_revisions([write(1, 0, 1, 1)], register(), budget=steps(0)), "nothing to search, nothing to spend"
 
 
 def test_a_report_has_a_bound() -> None:
     history = [write(1, place, place + 0.5) for place in range(100)]
-    assert len(check_witness(history, register()).violations) == 20
+    assert len(check_revisions(history, register()).violations) == 20
 
 
 def test_nothing_to_check_is_not_a_pass() -> None:
-    assert check_witness([undecided("write", 1, 0)], register()).verdict is Verdict.UNKNOWN
+    assert check_revisions([undecided("write", 1, 0)], register()).verdict is Verdict.UNKNOWN
