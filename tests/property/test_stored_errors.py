@@ -145,9 +145,11 @@ def again(error):
 
 
 def assert_alike(rebuilt, error, depth=0):
-    assert isinstance(rebuilt, type(error))
+    # An error whose text had credentials has got a subclass with the same name.
+    kind = [each for each in type(error).__mro__ if each.__name__ == type(error).__name__][-1]
+    assert isinstance(rebuilt, kind)
     assert type(rebuilt).__name__ == type(error).__name__
-    if type(error) is not pydantic.ValidationError:  # It takes no subclass that has the text.
+    if kind is not pydantic.ValidationError:  # It takes no subclass that has the text.
         assert stored_error(rebuilt)["message"] == stored_error(error)["message"]
     if error.__cause__ is not None and depth < 3:
         assert_alike(rebuilt.__cause__, error.__cause__, depth + 1)

@@ -15,6 +15,7 @@ from tallystick._model.json import JSON, PAYLOAD, JSONLike, PayloadRef, decode, 
 from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
 from tallystick.errors import Invalid, Reason
 from tallystick.payloads.payloads import Payloads
+from tallystick.runs.error_credentials import text_without_credentials
 from tallystick.secrets import escaping
 
 if TYPE_CHECKING:
@@ -72,8 +73,8 @@ class LargeResults:
         return escaping.unescaped(await self._resolver.resolved(stored, timeout_s) if self._resolver else stored)
 
     def error(self, text: str) -> str:
-        """Return the text of an error without secrets."""
-        return text if self.guard is None else self.guard.redaction.text(text)
+        """Return the text of an error without secrets and credentials."""
+        return text_without_credentials(text if self.guard is None else self.guard.redaction.text(text))
 
     async def store(self, result: JSONLike, timeout_s: float | None, what: str = "the result") -> bytes:
         """Store a result if it is large, and return the JSON text for the log.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from tallystick._model.json import JSON, encode
 from tallystick._util.library_files import is_of_library
 from tallystick._util.printable import one_line
-from tallystick.secrets.redaction import Redaction
+from tallystick.runs.error_credentials import KNOWN_KINDS, text_without_credentials
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard
@@ -23,14 +23,6 @@ PREVIEW_CHARS: Final = 200
 _LEAST_CHARS: Final = 40
 """A long argument keeps at least this much. It is cut so that it doesn't hide those after it."""
 
-_KNOWN_KINDS: Final = Redaction(kinds=True)
-_CREDENTIAL: Final = re.compile(
-    r"""(://[^\s/:@]*:)[^\s/]+(?=@)"""  # the password in a URL
-    r"""|([?&][\w.-]+=)[^\s&'"]+"""  # any value in its query
-    r"""|(\b(?:Bearer|Basic) |\bsk-)[\w.~+/=-]{12,}"""
-    r"""|((?i:password|passwd|pwd|secret|token|api[_-]?key)(?:=|['"]: ?))(?:'[^']*'?|"[^"]*"?|\S+)"""
-)
-"""Where HTTP clients and database drivers quote credentials in their errors. The one group that matches is kept."""
 _SEARCHED_CHARS: Final = 20 * PREVIEW_CHARS
 _PLACE: Final = re.compile(r"^(\w+ at )(.+?)(?=:\d)")
 _PACKAGE: Final = str(Path(__file__).parents[1]) + os.sep
@@ -43,7 +35,7 @@ def preview_of(arguments: Mapping[str, JSON], guard: Guard | None) -> str:
     for name, value in arguments.items():
         # The whole value is redacted, since the first part of a secret would not be recognized.
         text = encode(value) if guard is None else guard.redaction.json(encode(value), keep_types=True)
-        shown.append(_cut(f"{name}={_KNOWN_KINDS.json(text, keep_types=True).decode()}", each_chars))
+        shown.append(_cut(f"{name}={KNOWN_KINDS.json(text, keep_types=True).decode()}", each_chars))
     return _cut(", ".join(shown), PREVIEW_CHARS)
 
 
@@ -61,8 +53,8 @@ def error_line(error: BaseException, guard: Guard | None, raised: BaseException 
         text = str(error).encode(errors="replace").decode()
     except Exception:  # noqa: BLE001 - the error's own `__str__` has failed
         text = ""
-    text = _KNOWN_KINDS.text(text if guard is None else guard.redaction.text(text))
-    text = _CREDENTIAL.sub(r"\1\2\3\4***", text[:_SEARCHED_CHARS])
+    text = KNOWN_KINDS.text(text if guard is None else guard.redaction.text(text))
+    text = text_without_credentials(text[:_SEARCHED_CHARS])
     return one_line(f"{type(error).__name__}{place}: {_cut(text, PREVIEW_CHARS)}".removesuffix(": "))
 
 

@@ -18,7 +18,7 @@ from functools import cache, partial
 from itertools import islice, product
 from pathlib import Path, PurePosixPath
 from types import MemberDescriptorType, NoneType
-from typing import Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -37,10 +37,14 @@ from tallystick.runs.error_classes import (
     why_uncertain,
     with_local_bases,
 )
+from tallystick.runs.error_credentials import text_without_credentials, without_credentials
 from tallystick.runs.hidden_fields import content_hash
 from tallystick.runs.identity import module_name
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.shapes import in_zone
+
+if TYPE_CHECKING:
+    from tallystick.secrets.guard import Guard
 
 VALUE_BYTES: Final = 64 * 1024
 """Maximum size of the message of a remembered error, and of each of its arguments and attributes, as JSON text."""
@@ -99,8 +103,12 @@ _WHOLE: Final = frozenset({"json", "enum", "text", "zoned", "duration", "contain
 _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
 
 
-def stored_error(error: BaseException) -> dict[str, Any]:
-    """Return what `rebuilt_error` needs, in a form that the nodes accept."""
+def stored_error(error: BaseException, guard: Guard | None = None) -> dict[str, Any]:
+    """Return what `rebuilt_error` needs, in a form that the nodes accept.
+
+    Credentials are removed from the error itself, so that the code that catches it now sees what a replay will see.
+    """
+    _remove_credentials(error, guard, set())
     whole = _stored_error(error, 0, _LINKS)
     if len(dumps(whole)) <= _ERROR_BYTES:
         return whole
@@ -109,6 +117,33 @@ def stored_error(error: BaseException) -> dict[str, Any]:
     leaves = _leaves(error)
     members = [_outline(_stored_error(each, _DEPTH)) for each in _chosen(leaves, PARTS)]
     return _outline(whole) | {"members": members, "omitted": len(leaves) - len(members)}
+
+
+def _remove_credentials(error: BaseException, guard: Guard | None, seen: set[int], depth: int = 0) -> None:
+    """Change the arguments, the attributes and the text of an error, and those of the errors that it refers to."""
+    if id(error) in seen or depth > _LINKS + _GROUP_DEPTH:
+        return
+    seen.add(id(error))
+
+    def cleaned(value: object) -> object:
+        if isinstance(value, BaseException):
+            _remove_credentials(value, guard, seen, depth + 1)
+        elif type(value) is str or _fits_json(value):
+            return value if (clean := without_credentials(value, guard)) == value else clean
+        return value
+
+    for each in (
+        error.__cause__,
+        error.__context__,
+        *(_leaves(error) if isinstance(error, BaseExceptionGroup) else ()),
+    ):
+        cleaned(each)
+    fields = [(name, value) for name, value in islice(_fields(error), PARTS) if not _CREDENTIALS.search(name)]
+    changed = {name: clean for name, value in fields if (clean := cleaned(value)) is not value}
+    _with_fields(error, changed | {"args": tuple(map(cleaned, error.args))})
+    with suppress(Exception):  # Its text may fail, and a built-in class allows no change.
+        if (message := text_without_credentials(text := str(error), guard)) != text:  # It quotes another object.
+            object.__setattr__(error, "__class__", twin(type(error), __str__=lambda _: message))
 
 
 def _outline(stored: dict[str, Any]) -> dict[str, Any]:
@@ -620,6 +655,11 @@ def _whole_record(stored: dict[str, Any]) -> object:
 
 
 def _is_json(value: Any) -> bool:
+    """Return whether a value can be stored as it is. With credentials it is lost, since a changed one would mislead."""
+    return _fits_json(value) and without_credentials(value) == value
+
+
+def _fits_json(value: Any) -> bool:
     """Return whether a value is small, and comes back from JSON as it is."""
     if value is not None and not isinstance(value, str | bytes | int | float | list | dict):
         return False
@@ -641,7 +681,7 @@ def _is_plain(value: object, levels: int) -> bool:
 
 def _message(error: BaseException) -> str:
     try:
-        return _clipped(str(error))
+        return _clipped(text_without_credentials(str(error)))
     except Exception:  # noqa: BLE001 - the text of any exception may fail
         return ""
 
@@ -671,7 +711,7 @@ def _stored_validation(error: Any) -> JSON:
     details = [
         {
             "type": each["type"],
-            "msg": each["msg"],
+            "msg": text_without_credentials(each["msg"]),
             "loc": list(each["loc"]),
             "input": _stored(each["input"], _DEPTH),
             "ctx": {name: _stored(value, _DEPTH - 1) for name, value in each.get("ctx", {}).items()},
@@ -691,7 +731,7 @@ def _rebuilt_validation(kind: Any, stored: dict[str, Any], message: object) -> B
         for input_type, hides in product(("python", "json"), (False, True))
     ]
     for error in variants:
-        if _message(error) == message:
+        if _clipped(str(error)) == message:
             return error
     with suppress(Exception):  # Older versions of Pydantic allow no subclass.
         printing: Any = twin(kind, __str__=lambda _: str(message), __repr__=lambda _: str(message))

@@ -496,7 +496,7 @@ class Execution:
         logger.warning("run %s of agent %s has failed with %s", self.id, self.agent[1], what)
         if test := UNDER_TEST.get():
             test.errors[self.agent[1], self.id] = error
-        return {"error": stored_error(error), **for_retry, "traceback": frames}
+        return {"error": stored_error(error, self._calls.guard), **for_retry, "traceback": frames}
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
         self.cancellation.progress.warn_of_early_loss()

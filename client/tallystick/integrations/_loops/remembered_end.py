@@ -112,7 +112,8 @@ class RememberedEnd:
             self._add_changed_turn(StoredCall(first.name, first.key))
         elif ends_loop(error):
             if (note := notes.get(BEGUN, key)) is None:
-                note = notes.add(BEGUN, key, {"error": stored_error(error), "calls": [*last_calls]})
+                stored = stored_error(error, self._scope.run.replay.guard)
+                note = notes.add(BEGUN, key, {"error": stored, "calls": [*last_calls]})
             for name in note.value.get("calls", ()):  # A guardrail with a stored verdict trips before it gets to them.
                 self._scope.record_call(name)
             failures.add(error, [note], is_waiting=False)

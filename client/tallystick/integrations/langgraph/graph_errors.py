@@ -163,7 +163,8 @@ class StoredErrors:
         return digest_of(["error", name, self._attempts[task, name]])
 
     def _note(self, key: str, error: Exception, **facts: bool) -> Note:
-        return self._notes.get(BEGUN, key) or self._notes.add(BEGUN, key, {"error": stored_error(error), **facts})
+        stored = stored_error(error, self._run.replay.guard)
+        return self._notes.get(BEGUN, key) or self._notes.add(BEGUN, key, {"error": stored, **facts})
 
 
 def is_failure(error: BaseException | None) -> bool:

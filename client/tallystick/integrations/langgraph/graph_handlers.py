@@ -47,7 +47,8 @@ class ErrorHandlers:
         The checkpoint doesn't get those, since they would take the places of the node's output in a later attempt.
         """
         self._errors[node_id] = error
-        self._store(_error_key(node_id), {"error": stored_error(error), "marks": [list(each) for each in marks]})
+        stored = stored_error(error, self._run.replay.guard)
+        self._store(_error_key(node_id), {"error": stored, "marks": [list(each) for each in marks]})
         if node_id in self._nodes:
             self._run.loop.call_soon_threadsafe(self._note_effects, *self._nodes[node_id])
 

@@ -54,7 +54,7 @@ async def store_failure(call: Call, error: BaseException) -> None:
     """Remember the error of a call that was really made, before its caller gets that error."""
     replay = call.caller.scope.run.replay
     shown = error if isinstance(error, Exception) else RuntimeError("the step raised CancelledError")
-    value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown), **call.cleanups}
+    value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown, replay.guard), **call.cleanups}
     if shown is not error:
         value["is_cancel"] = True
     if call.has_given_up:
