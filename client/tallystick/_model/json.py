@@ -128,6 +128,9 @@ MAX_DEPTH: Final = 200
 _OPTIONS: Final = orjson.OPT_PASSTHROUGH_SUBCLASS | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 _HAS_BYTES: Final = START_UTF8.decode()
 """Stands for bytes in the first pass of `dumps`, which finds whether a value needs the slower second one."""
+_COPIED_BYTES: Final = 1024 * 1024
+"""A text of this size is copied. orjson's own keeps about 16 times its size reserved, and orjson crashes the process if
+a limit on the address space leaves too little for the next one."""
 _PLAIN: Final = frozenset({str, bytes, int, bool, type(None)})
 
 
@@ -162,9 +165,10 @@ def _encode(value: JSONLike) -> bytes:
 def dumps(value: object, options: int = 0) -> bytes:
     """Do the same as `orjson.dumps`, for a value that may hold bytes."""
     text = orjson.dumps(value, default=_encode_extra_types, option=options)
-    if text.isascii() or START_UTF8 not in text:
-        return text
-    return orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
+    if not text.isascii() and START_UTF8 in text:
+        del text
+        text = orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
+    return text if len(text) < _COPIED_BYTES else bytes(memoryview(text))
 
 
 def _find_invalid(value: JSONLike, check: Callable[[Any], object], depth: int = 0) -> str | None:

@@ -72,12 +72,11 @@ class Output:
         self._is_lost = False
 
     def add(self, event: workflow_pb2.OutputEvent, begin: DeferredBegin | None = None) -> None:
-        """Add an event. Any thread may call this.
+        """Add an event whose value has passed `check_value`. Any thread may call this.
 
         Args:
             begin: that of its step, which is stored first. A later execution then knows that it has output to withdraw.
         """
-        _check(event.value)
         if event.kind == workflow_pb2.OUTPUT_KIND_VALUE:
             self.raise_if_refused(event.step)
         self._count(event)
@@ -259,7 +258,7 @@ class OutputWriter:
                 output.sent(is_stored=index not in lost)
 
 
-def _check(text: bytes) -> None:
+def check_value(text: bytes) -> None:
     """Raise `Invalid` for a value that the nodes would refuse, while its `emit` can still get the error."""
 
     def limit(count: int, most: int, unit: str, reason: Reason = Reason.TOO_LARGE) -> None:

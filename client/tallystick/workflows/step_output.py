@@ -20,7 +20,7 @@ from tallystick.runs.scope import Scope
 from tallystick.secrets.streams import TextStream
 from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
 from tallystick.workflows.budgets import uncounted_warnings
-from tallystick.workflows.output import Output
+from tallystick.workflows.output import Output, check_value
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import steps_name
 
@@ -82,6 +82,7 @@ class StepOutput:
 
     def _add(self, scope: Scope, kind: OutputKind.ValueType, value: JSON) -> None:
         text = self._store.values.text(value)
+        check_value(text)
         if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
             digest = digest_of([kind, text.decode()])
             step = f"{digest}:{scope.counts.next(digest)}"

@@ -32,6 +32,7 @@ from tallystick.workflows.hold import BEFORE_RESULTS
 from tallystick.workflows.lookalike_runs import arguments_to_continue
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.places import share_places
+from tallystick.workflows.preload import preload
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import RunStatus
 from tallystick.workflows.waits import poll_prefix, unanswered
@@ -118,6 +119,7 @@ class Worker:
     async def __aenter__(self) -> Self:
         if self._serving is not None:
             raise RuntimeError("a worker can be used only once")
+        preload(each.function for each in self._workflows.values())
         assumptions.hold()  # If they don't, the log says so now.
         try:
             await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(0))  # A mistake shows here.
