@@ -3942,6 +3942,9 @@ class SyncRunHandle[ResultT]:
         outlast its function, it keeps its worker for up to ten minutes, and then ends with a warning. Their errors
         become warnings. Use `asyncio.TaskGroup` if a cleanup may take longer, or must be able to fail the run.
 
+        Outside steps, a write to the agent, an edit of a context, a message, a change of a schedule or a cancel that
+        the code has already called is finished first, and then raises the cancel.
+
         The cancel can also arrive within a `finally` block, and then skips the rest of it. The worker logs a warning
         if the code was handling an error, or if the interrupted step has an `effect_key`, so give your cleanup steps
         one. To finish such a block in any case, catch the cancel around it and call its steps again. Those calls get

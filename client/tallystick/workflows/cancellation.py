@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
 from tallystick.runs.call import Call
-from tallystick.runs.identity import CHILD
+from tallystick.runs.identity import CHILD, EDIT_CONTEXT
 from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.retries.failures import cancels_of_task
@@ -40,6 +40,12 @@ THREAD_STEPS_S: Final = 600.0
 
 SLOW_REPLAY_S: Final = 60.0
 """How long a cancel waits for the next call of a replay that has not yet come as far as the run had."""
+
+WRITES: Final = frozenset({
+    "agent.append", "agent.append_many", "agent.checkpoint", "agent.record", "agent.save", "agent.update",
+    "agent.send", "agent.schedule", "agent.unschedule", "run.cancel", EDIT_CONTEXT,
+})  # fmt: skip
+"""The labels of the calls that are finished before they get a first cancel. They are short, and may be a cleanup."""
 
 _QUIET_S: Final = 2.0
 """A replay that makes no call gets the cancel after this long, if nothing suggests that it will make one."""
@@ -113,6 +119,8 @@ class Cancellation:
         self._reached: set[str] = set()
         """The same for this execution."""
         self._held: dict[str, asyncio.Future[None]] = {}
+        self._called_writes: set[str] = set()
+        """The keys of the writes that are finished before they get the cancel."""
         self._news: asyncio.Future[None] | None = None
         self._delivering: asyncio.Task[None] | None = None
 
@@ -194,6 +202,7 @@ class Cancellation:
         if isinstance(error, asyncio.CancelledError) and not self.is_wanted:
             self.progress.code_cancels(call)
         self._making.pop(call.key, None)
+        self._called_writes.discard(call.key)
         self._outermost.pop(call.name, None)
         if (task := self._tasks.pop(call.name, None)) and not (self._code.is_blocking or call.caller.scope.inside):
             self._last_call_s[task] = self._loop.time()
@@ -210,6 +219,7 @@ class Cancellation:
         if self._stored.has_run_before and (own := self._notes.get(CANCELLED, _own_key(call))):
             await self._scope.order.wait(own.seq)
             raise self._raised_by(call, asyncio.CancelledError(), own)
+        await self._admit_blocking_write(call)
         if not call.has_outcome or self.came_before(call):
             may_have_cleanup = self.is_wanted and self._was_interrupted(call)
             try:
@@ -227,6 +237,13 @@ class Cancellation:
                 await self.wait_for_threads(is_cleanup=True)
             if call.caller.is_thread:
                 self._at_work[call] = not self.is_delivered
+
+    async def _admit_blocking_write(self, call: Call) -> None:
+        """Do the same as `_finish_writes` for the replay of blocking code."""
+        if self._code.is_blocking and self._is_replaying and self.may_first_reach(call) and _is_write(call):
+            await self.progress.load()
+            if not (call.has_outcome or self.progress.unasked_call()):
+                self._called_writes.add(call.key)
 
     def _was_interrupted(self, call: Call) -> bool:
         """Return whether an earlier execution may have ended within the code of a step or a plain child."""
@@ -360,6 +377,8 @@ class Cancellation:
 
     async def hold(self, call: Call) -> None:
         """Raise the cancel in a call that has no outcome yet, if it is due. Return if it belongs to other calls."""
+        if call.key in self._called_writes:
+            return
         if self.is_pending and not self._code.is_blocking:
             self._held[call.key] = self._loop.create_future()
             try:
@@ -385,6 +404,9 @@ class Cancellation:
 
     async def note_outcome(self, call: Call) -> None:
         """Remember a call that has a result or a failure after the cancel, as a step does that has caught it."""
+        if call.key in self._called_writes:  # At the next call, the cancel might hit the cleanup that follows.
+            self._called_writes.remove(call.key)
+            await self.hold(call)
         if call.key in self._reached:
             await self._scope.order.wait(math.inf)  # A `TaskGroup` takes some iterations to pass the cancel on.
             self._add_note(_CONTINUED, call.key)
@@ -477,14 +499,30 @@ class Cancellation:
                 await self._until_due()
             if early and self._is_held_at_slow_step():
                 await early.hold(next(iter(self._making.values())))
+        written = await self._finish_writes() if self._earlier is None else set()
         self._deliver(is_same_place=is_same_place)
         held = dict(self._held)
         await self._scope.order.wait(math.inf)  # By then it has reached the calls that the function's task awaits.
         for key, released in held.items():
-            if self._note(_ENDED, key) or not (is_same_place or key in self._to_reach):
+            if self._note(_ENDED, key) or not (is_same_place or key in self._to_reach or key in written):
                 released.cancel()
             elif not released.done():  # It was shielded, or ran in the background.
                 released.set_result(None)
+
+    async def _finish_writes(self) -> set[str]:
+        """Let the open writes be stored, and return their keys. In a replay, a lost worker may have called them."""
+        is_unbegun = self._stored.cancel and not self._stored.has_run_before
+        # A write in front of a stored call has been added by a deploy.
+        calls = self._making if is_unbegun or self.progress.unasked_call() else self.progress.open
+        keys = {key for key, call in calls.items() if _is_write(call)}
+        self._called_writes.update(keys)
+        for key in keys & self._held.keys():
+            if not self._held[key].done():
+                self._held[key].set_result(None)
+        while self._called_writes:
+            self._news = self._loop.create_future()
+            await self._news
+        return keys
 
     def _is_held_at_slow_step(self) -> bool:
         """Return whether the run is held instead of getting the cancel in a new call that is still in progress."""
@@ -609,6 +647,10 @@ class Cancellation:
             "place where it had been, so check whether a part of its cleanup was skipped. Either its code has changed, "
             "or it waits for something outside steps: put slow work into steps, and use agent.sleep for timers"
         )
+
+
+def _is_write(call: Call) -> bool:
+    return call.label in WRITES and not (call.step or call.caller.scope.inside)
 
 
 def _own_key(call: Call) -> str:

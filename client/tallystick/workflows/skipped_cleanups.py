@@ -48,7 +48,7 @@ class SkippedCleanups:
     def call_is_cancelled(self, call: Call, error: BaseException, *, may_undo: bool) -> None:
         """Record a call that the run's cancel has ended. A thread can't get that during a step, only before one."""
         replay = call.caller.scope.run.replay
-        has_begun = bool(call.attempts or replay.stored.get(call.name))
+        has_begun = bool(call.attempts or replay.stored.get(call.name) or replay.has_result(call.name))
         if isinstance(error, Cancelled) and may_undo:
             if not has_begun:
                 replay.notes.warn(

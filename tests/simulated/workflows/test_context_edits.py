@@ -257,8 +257,8 @@ async def is_cleaning_up(agent):
 
 
 @simulated(contexts=True)
-async def test_a_cancel_that_comes_during_the_cleanup_is_raised_by_its_edit(cluster, client):
+async def test_a_cancel_that_comes_during_the_cleanup_is_raised_after_its_edit(cluster, client):
     async with killed_in_edit(cluster, client, is_cleaning_up, was_sent=False) as run:
         await run.cancel()
         happened.clear()
-    assert (await run.status(), happened[-1], await content(client)) == ("cancelled", "interrupted", {})
+    assert (await run.status(), happened[-1], await content(client)) == ("cancelled", "interrupted", ONE)
