@@ -203,8 +203,8 @@ tests:
   - name: only a node whose encryption still waits raises an alert
     interval: 1m
     input_series:
-      - {series: 'tallystick_encryption{instance="a", state="waits_for_restart"}', values: '1x70'}
-      - {series: 'tallystick_encryption{instance="b", state="waits_for_upgrade"}', values: '1x30 stale'}
+      - {series: 'tallystick_encryption{instance="a", state="waits_for_disk_space"}', values: '1x70'}
+      - {series: 'tallystick_encryption{instance="b", state="waits_for_disk_space"}', values: '1x30 stale'}
       - {series: 'tallystick_encryption{instance="c", state="on"}', values: '1x70'}
       - {series: 'tallystick_encryption{instance="d", state="off"}', values: '1x70'}
     alert_rule_test:
@@ -213,8 +213,8 @@ tests:
       - alertname: TallystickEncryptionWaits
         eval_time: 70m
         exp_alerts:
-          - exp_labels: {instance: a, severity: warning, state: waits_for_restart}
-            exp_annotations: {summary: "a has a master key, but keeps plain files: waits_for_restart."}
+          - exp_labels: {instance: a, severity: warning, state: waits_for_disk_space}
+            exp_annotations: {summary: "a has a master key, but keeps plain files: waits_for_disk_space."}
 
   - name: only rules that stay unenforced raise an alert
     interval: 1m

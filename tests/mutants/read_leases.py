@@ -42,10 +42,6 @@ def _lease_unless_transferring(replica: Replica) -> read_lease.ReadLease | None:
     return replica._lease if replica.raft.is_leader and replica._transfer is None else None
 
 
-def _lease_in_any_version(replica: Replica) -> read_lease.ReadLease | None:
-    return replica._lease if replica.raft.is_leader and not replica.raft.has_asked_successor else None
-
-
 GUARDS = (
     _guard("lease-shorter-than-election", replaced(read_lease, "READ_LEASE_S", 0.1), stories.leader_is_cut_off),
     _guard(
@@ -68,9 +64,4 @@ GUARDS = (
         stories.handover_is_late,
     ),
     _guard("lease-counts-suspension", replaced(SimHost, "lease_clock", SimHost.clock), stories.leader_is_suspended),
-    _guard(
-        "lease-needs-new-members",
-        replaced(Replica, "_usable_lease", property(_lease_in_any_version)),
-        stories.older_member_restarts,
-    ),
 )

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Final
 from unittest.mock import patch
 
@@ -19,7 +19,6 @@ from tallystick import Client, ops
 from tallystick.errors import Unavailable
 from tallystick_node.consensus import raft, read_lease
 from tallystick_node.consensus.raft import RaftCore
-from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.sim.cluster import SimCluster
 from tests.seeds.checks import PromiseBroken
 
@@ -41,8 +40,6 @@ def run_story(story: Story, seed: int) -> None:
     with contextlib.ExitStack() as stack:
         for module, name in _TIMES:
             stack.enter_context(patch.object(module, name, _SLOWER * getattr(module, name)))
-        if story is older_member_restarts:
-            stack.enter_context(_older_version("b"))
         cluster = stack.enter_context(SimCluster(3, seed=seed))
         cluster.run(lambda cluster: _run(cluster, story))
 
@@ -86,17 +83,6 @@ def _core(cluster: SimCluster, name: str) -> RaftCore:
     return cluster.nodes[name]._node._parts.replica.raft
 
 
-@contextlib.contextmanager
-def _older_version(name: str) -> Iterator[None]:
-    """Let a node vote at any time, and keep the cluster at the last version in which nodes did."""
-    pauses = RaftCore._pauses_votes.fget
-    with (
-        patch.object(PeerServicer, "versions", dict.fromkeys("abc", 4)),
-        patch.object(RaftCore, "_pauses_votes", property(lambda core: core._node_id != name and pauses(core))),
-    ):
-        yield
-
-
 async def leader_is_cut_off(cluster: SimCluster) -> None:
     """The others wait for their election timeouts."""
     cluster.partition(["a"])
@@ -123,11 +109,6 @@ async def member_restarts(cluster: SimCluster) -> None:
     cluster.partition(["a"])
     cluster.kill("b")
     cluster.nodes["b"].start()
-
-
-async def older_member_restarts(cluster: SimCluster) -> None:
-    """The same, and b is of an older version."""
-    await member_restarts(cluster)
 
 
 async def pre_vote_is_late(cluster: SimCluster) -> None:

@@ -120,7 +120,7 @@ class NodeStatus:
             yet.
         clock_offset_ms: how far the node's clock is ahead of cluster time; negative: behind.
         encryption: "on" if its data folder is encrypted, else "off". A node that has a key and plain files says
-            "waits_for_upgrade" (of the other nodes), "waits_for_restart" or "waits_for_disk_space".
+            "waits_for_disk_space".
         access_mode: "enforce", "log" (a dry run) or "off"; empty if the node knows no access rules.
         requires_encryption: the node exchanges no data with nodes that are not encrypted.
     """

@@ -364,7 +364,7 @@ class StatusResponse(_message.Message):
     cluster_version: _builtins.int
     """The newest minor peer version that every member supports; 0: the node predates this field."""
     encryption: _builtins.str
-    """Encryption of the data folder: "off", "on", "waits_for_upgrade", "waits_for_restart" or "waits_for_disk_space".
+    """Encryption of the data folder: "off", "on" or "waits_for_disk_space".
     Empty: the node predates this field.
     """
     access_mode: _builtins.str

@@ -620,8 +620,8 @@ class SyncUpdate(_message.Message):
     time_unix_ms: _builtins.int
     """by the client's clock; informational only"""
     hands_back: _builtins.bool
-    """The client hands back edits of an older generation that are refused as EPOCH_CONFLICT. Once all nodes have the peer
-    version 1.7, such an update is converted only if every node gets the same result, and never has to wait for others.
+    """The client hands back edits of an older generation that are refused as EPOCH_CONFLICT. An update is converted only if
+    every node gets the same result. Without this field, it is refused as BEHIND until the peer version is 1.9.
     """
     def __init__(
         self,

@@ -12,7 +12,7 @@ from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.authentication import unauthenticated
 from tallystick_node.access.identity import Identity
 from tallystick_node.access.permissions import Policy
-from tallystick_node.access.rules import ANYONE, Mode, Right, Rules, check_size, parse_rules
+from tallystick_node.access.rules import ANYONE, Mode, Rules, check_size, parse_rules
 from tallystick_node.api import calls
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers, position_of, revision
@@ -22,7 +22,6 @@ from tallystick_node.core.json_values import canonical_json
 from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.versions import Since
 
 log: Final = logging.getLogger(__name__)
 
@@ -59,11 +58,9 @@ class AccessServicer(calls.StoreServicer, access_pb2_grpc.AccessServiceServicer)
         check_size(request.document)
         rules = parse_rules(request.document)
         self._check_stays_admin(sender, rules)
-        if any(Right.SEND in grant.may for grant in rules.grants):  # An older node could not read such rules.
-            await self._log.wait_version(Since.WORKFLOWS, "the right `send`", timeout_s)
         actor = sender.name.encode(errors="replace")[: limits.ACTOR_BYTES].decode(errors="ignore")
         command = with_key(SetAccess(self._log.unix_ms(), rules.encode(), expected, actor), request.idempotency_key)
-        done = await self._log.submit(command, timeout_s, AccessResult, what="access control")
+        done = await self._log.submit(command, timeout_s, AccessResult)
         return access_pb2.SetAccessResponse(header=self._headers.make(), revision=revision(done.position))
 
     @calls.unary

@@ -36,7 +36,6 @@ from tallystick_node.storage.state.queries import (
     Branch,
     Head,
 )
-from tallystick_node.versions import Since
 
 _NOWHERE: Final = 2**63 - 1
 """A sequence number that no log has."""
@@ -85,7 +84,7 @@ class BranchServicer(calls.StoreServicer, branch_pb2_grpc.BranchServiceServicer)
             position,
             source_branch=request.source_branch or MAIN,
             actor=calls.actor(context, request.actor),
-            from_checkpoint=self._log.version >= Since.FORKS_FROM_CHECKPOINTS,
+            from_checkpoint=True,
         )
         # The fingerprint has the requested position, as in an attempt through an older node.
         command = with_key(command, request.idempotency_key)
@@ -142,8 +141,8 @@ class BranchServicer(calls.StoreServicer, branch_pb2_grpc.BranchServiceServicer)
             actor=calls.actor(context, request.actor),
         )
         command = with_key(command, request.idempotency_key)  # An upgrade must not change the fingerprint of a retry.
-        command = replace(command, counts_as_use=self._log.version >= Since.IDLE_AGENTS)
-        done = await self._log.submit(command, timeout_s, CopyResult, what="copying an agent")
+        command = replace(command, counts_as_use=True)
+        done = await self._log.submit(command, timeout_s, CopyResult)
         return branch_pb2.CopyAgentResponse(
             header=self._headers.make(), revision=messages.revision(done.position), replayed=done.replayed
         )
@@ -164,7 +163,7 @@ class BranchServicer(calls.StoreServicer, branch_pb2_grpc.BranchServiceServicer)
         return branch_pb2.FindMergeBaseResponse(
             header=self._headers.make(),
             bases=[_branch_point(base) for base in found.bases],
-            records_merges=self._log.version >= Since.MERGES,
+            records_merges=True,
             branch_point=_branch_point(found.branch_point),
             since=found.since,
             other_since=found.other_since,

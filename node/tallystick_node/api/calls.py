@@ -26,7 +26,6 @@ from tallystick_node.access.permissions import Permissions
 from tallystick_node.api.headers import Headers, position_in, revisions_are_of
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -146,10 +145,6 @@ class StoreServicer(Servicer):
         self._log = log
         self._reads = reads
         self._headers = headers
-
-    def _for_run(self, token: str) -> str:
-        """Return the field `for_run` of a command, which stays empty until every member checks it."""
-        return token if self._log.version >= Since.RUN_LIFECYCLE else ""
 
 
 def timeout_s(context: Context) -> float:

@@ -127,7 +127,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
             header=self._headers.make(),
             info=messages.context_info(record),
             subscribers=self._contexts().merged.subscribers(record),
-            takes_keys=self._contexts().merged.takes_keys(),
+            takes_keys=True,
         )
         with contextlib.suppress(TallystickError):
             described = await self._contexts().merged.described(record)

@@ -34,7 +34,6 @@ from tallystick_node.storage.files import FileSystem, RealFiles
 from tallystick_node.storage.replaced_folder import KEPT_PREFIX
 from tallystick_node.storage.state.install import DAMAGED_NAME
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.versions import Since
 
 ARCHIVE_TIMEOUT_S: Final = 8.0
 """Time for a look into an archive."""
@@ -74,7 +73,6 @@ class ErasureServicer(calls.StoreServicer, erasure_pb2_grpc.ErasureServiceServic
     async def EraseAgent(self, request: EraseAgentRequest, context: Context) -> EraseAgentResponse:
         """Commit one command of an erasure, and list what the state still has that may be the agent's."""
         target, timeout_s = messages.target(request.agent), calls.timeout_s(context)
-        keeps_keys = await self._log.has_version(Since.ERASED_KEYS, timeout_s)
         command = EraseAgent(
             self._log.unix_ms(),
             target,
@@ -82,9 +80,9 @@ class ErasureServicer(calls.StoreServicer, erasure_pb2_grpc.ErasureServiceServic
             Idempotency(request.idempotency_key, _FINGERPRINT),
             request.epoch,
             request.actor,
-            keeps_keys=keeps_keys,
+            keeps_keys=True,
         )
-        done = await self._log.submit(command, timeout_s, EraseResult, what="erasing an agent")
+        done = await self._log.submit(command, timeout_s, EraseResult)
         erasures = self._reads.erasures
         team_checkpoints = self._log.read_or_stop(lambda: erasures.team_checkpoints(command, is_alone=False))
         return EraseAgentResponse(

@@ -16,7 +16,6 @@ from tallystick_node.core import checks, limits
 from tallystick_node.peers.workers import LiveWorkers, serves
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.versions import Since
 
 
 class FleetMethods(calls.StoreServicer):
@@ -29,7 +28,6 @@ class FleetMethods(calls.StoreServicer):
     @calls.unary
     async def ListWorkers(self, request: pb.ListWorkersRequest, context: Context) -> pb.ListWorkersResponse:
         checks.check_name("namespace", request.namespace)
-        await self._log.wait_version(Since.LIVE_WORKERS, "the list of workers", calls.timeout_s(context))
         await self._log.catch_up(calls.timeout_s(context))
         workers = await self._workers.of_cluster(request.namespace)
         for each in workers:
@@ -57,7 +55,6 @@ class FleetMethods(calls.StoreServicer):
         checks.check_name("namespace", request.namespace)
         if request.period_ms > limits.USAGE_KEPT_MS:
             raise Invalid("nodes keep the usage of one day; ask for a shorter period", metadata={"field": "period_ms"})
-        await self._log.wait_version(Since.RUN_LIFECYCLE, "the usage of workflows", calls.timeout_s(context))
         await self._log.catch_up(calls.timeout_s(context))
         since_unix_ms = max(self._log.unix_ms() - request.period_ms, 1)
         sums, first = await self._log.read_in_steps(self._figures.usage(request.namespace, since_unix_ms))
@@ -72,9 +69,8 @@ class FleetMethods(calls.StoreServicer):
                 run.takers = _takers(workers, run.behind_workflow or run.workflow, run.agent)
 
     async def _known_workers(self, namespace: str) -> Sequence[pb.WorkerInfo] | None:
-        if self._log.version >= Since.LIVE_WORKERS:
-            with suppress(Unavailable):
-                return await self._workers.of_cluster(namespace)
+        with suppress(Unavailable):
+            return await self._workers.of_cluster(namespace)
         return None
 
 

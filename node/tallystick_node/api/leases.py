@@ -22,7 +22,6 @@ from tallystick_node.core.types import Target
 from tallystick_node.encoding.steps import result_of
 from tallystick_node.services import visible
 from tallystick_node.services.visible import visible_page
-from tallystick_node.versions import Since
 
 
 class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
@@ -36,8 +35,7 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
     ) -> lease_pb2.AcquireLeaseResponse:
         target, actor = messages.target(request.agent), calls.actor(context, request.actor)
         timeout_s = calls.timeout_s(context)
-        seen_epoch = request.seen_epoch if self._log.version >= Since.DONE_LEASES else 0
-        command = AcquireLease(self._log.unix_ms(), target, request.holder, request.ttl_ms, actor, seen_epoch)
+        command = AcquireLease(self._log.unix_ms(), target, request.holder, request.ttl_ms, actor, request.seen_epoch)
         if prefix := request.run_prefix:
             check_name("run_prefix", prefix)
         done = await self._log.submit(command, timeout_s, LeaseResult)
@@ -45,16 +43,14 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
             header=self._headers.make(),
             lease=messages.lease(done.record),
             replayed=done.replayed,
-            may_defer_begins=self._log.version >= Since.DEFERRED_BEGINS,
+            may_defer_begins=True,
             run_start=self._log.read_or_stop(lambda: self._run_start(target, prefix)) if prefix else None,
             effect_seed=self._log.read_or_stop(lambda: self._effect_seed(target)),
         )
 
     def _effect_seed(self, target: Target) -> str:
-        if not (effects_id := self._log.effects_id):
-            return ""
         life = f"\n{target.namespace}\n{target.agent}\n{self._reads.steps.deletion_count(target)}"
-        return hashlib.sha256(effects_id + life.encode()).hexdigest()
+        return hashlib.sha256(self._log.effects_id + life.encode()).hexdigest()
 
     def _run_start(self, target: Target, prefix: str) -> lease_pb2.RunStart:
         """This node has applied the acquisition, and so all that earlier holders have written."""
@@ -100,8 +96,7 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
         """End a lease. Not only its holder may do so, but also a client that takes over from a lost holder."""
         target, actor = messages.target(request.agent), calls.actor(context, request.actor)
         timeout_s = calls.timeout_s(context)
-        is_done = request.is_done and self._log.version >= Since.DONE_LEASES
-        command = ReleaseLease(self._log.unix_ms(), target, request.epoch, actor, is_done)
+        command = ReleaseLease(self._log.unix_ms(), target, request.epoch, actor, request.is_done)
         done = await self._log.submit(command, timeout_s, LeaseResult)
         return lease_pb2.ReleaseLeaseResponse(
             header=self._headers.make(), lease=messages.lease(done.record), replayed=done.replayed

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Hashable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from tallystick._model.fields import Fields
 from tallystick._model.names import QUESTIONS
-from tallystick.errors import Invalid, Reason, Refused, TallystickError
+from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.v1 import common_pb2, state_pb2, state_pb2_grpc
-from tallystick_node.api import calls, event_versions, messages, watch_events
+from tallystick_node.api import calls, messages, watch_events
 from tallystick_node.api.calls import Context, consistency_of, read_options
 from tallystick_node.api.headers import Headers, has_reached, position_of, revisions_are_of
 from tallystick_node.core import limits
@@ -60,7 +60,6 @@ from tallystick_node.storage.state.queries import (
     StateQueries,
     StateRead,
 )
-from tallystick_node.versions import Since
 
 WINDOW_REQUESTS: Final = 64
 """Maximum number of requests of a stream that wait here. HTTP/2 flow control delays further ones."""
@@ -97,7 +96,6 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
     @calls.unary
     async def Append(self, request: state_pb2.AppendRequest, context: Context) -> state_pb2.AppendResponse:
         timeout_s = calls.timeout_s(context)
-        await self._learn_version((request,), timeout_s)
         append = self._admit(request, context)
         deadline = deadline_in(timeout_s)
         if self._is_free_of_schemas(append):
@@ -156,7 +154,6 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         self, requests: Sequence[state_pb2.AppendRequest], contexts: Sequence[Context], timeout_s: float
     ) -> list[AppendResult | Refused]:
         """Commit appends in order, and return a result or refusal for each."""
-        await self._learn_version(requests, timeout_s)
         admitted: list[RequestedAppend | Refused] = []
         for request, context in zip(requests, contexts, strict=True):
             try:
@@ -176,20 +173,11 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         rest = iter(done)
         return [next(rest) if isinstance(each, RequestedAppend) else each for each in admitted]
 
-    async def _learn_version(self, requests: Sequence[state_pb2.AppendRequest], timeout_s: float) -> None:
-        """Catch up if the requests need a version of the cluster that this node may not have applied yet."""
-        if not self._log.is_begun and any(request.HasField("checkpoint") for request in requests):
-            await self._log.wait_begun(timeout_s)
-        await catch_up_for_adds(self._log, _operations(requests), timeout_s)
-
     def _admit(self, request: state_pb2.AppendRequest, context: Context) -> RequestedAppend:
         """Return the command of a request. Raises `Invalid` if its mutations break a rule."""
-        version = self._log.version
-        check_adds(version, _operations((request,)))
         target, now_ms, actor = messages.target(request.agent), self._log.unix_ms(), calls.actor(context, request.actor)
         checkpoint = None
-        # Until every member reads an append with a checkpoint, the client takes the checkpoint afterwards.
-        if request.HasField("checkpoint") and version >= Since.APPEND_CHECKPOINTS:
+        if request.HasField("checkpoint"):
             checkpoint = _checkpoint_command(request.checkpoint, time_unix_ms=now_ms, actor=actor)
             checkpoint = replace(checkpoint, target=target, expected_seq=None, expected_hash=b"", epoch=0)
         command = Append(
@@ -201,7 +189,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             actor=actor,
             schemas=self._reads.registry.position(target.namespace),  # `core` refuses it if there are newer ones
             checkpoint=checkpoint,
-            for_run=request.for_run and self._for_run(request.for_run),
+            for_run=request.for_run,
             expected_hash=request.expected_hash,
         )
         return RequestedAppend(command, request.mutations, request.idempotency_key)
@@ -244,7 +232,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
 
     @calls.unary
     async def Read(self, request: state_pb2.ReadRequest, context: Context) -> state_pb2.ReadResponse:
-        return await self._read(request, read_options(request.options, context), event_versions.version_read(context))
+        return await self._read(request, read_options(request.options, context))
 
     def read_key(self, request: state_pb2.ReadRequest, _client: object) -> common_pb2.Consistency.ValueType | None:
         """Return the consistency of a read of a newest state that is read quickly, and None for others.
@@ -272,11 +260,11 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         await self._log.ready(replace(local, consistency=Consistency.LINEARIZABLE) if is_linearizable else local)
         header = self._headers.make()
         answers: list[state_pb2.ReadResponse | TallystickError] = []
-        for request, context in zip(requests, contexts, strict=True):
+        for request in requests:
             try:
                 found = self._log.read_or_stop(partial(self._quick_state, messages.target(request.agent)))
                 if found is None:
-                    answers.append(await self._read(request, local, event_versions.version_read(context)))
+                    answers.append(await self._read(request, local))
                 else:
                     answers.append(self._read_response(request, header, *found))
             except TallystickError as error:
@@ -290,7 +278,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         state = self._reads.quick_state(log)
         return None if state is None else (state, self._reads.registry.version_at_head(log))
 
-    async def _read(self, request: state_pb2.ReadRequest, how: ReadOptions, version: int) -> state_pb2.ReadResponse:
+    async def _read(self, request: state_pb2.ReadRequest, how: ReadOptions) -> state_pb2.ReadResponse:
         """Return the state at a point of the log, with the newest checkpoint before it and the mutations since."""
         target, at = messages.target(request.agent), _at(request)
         check_target(target)
@@ -303,7 +291,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             tail, response.open_turn = self._log.read_or_stop(lambda: self._since_turn(target, state, tail_limit))
         else:
             tail = self._since_checkpoint(target, state, tail_limit)
-        response.tail.extend(messages.mutation(mutation, version) for mutation in tail.items)
+        response.tail.extend(messages.mutation(mutation) for mutation in tail.items)
         response.tail_truncated = tail.more
         return response
 
@@ -337,7 +325,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             hash=state.hash,
             time_unix_ms=state.time_unix_ms,
             state_version=state_version,
-            can_expect_hash=request.digest_only and self._log.version >= Since.EXPECTED_HASHES,
+            can_expect_hash=request.digest_only,
         )
         if state.checkpoint is not None:
             response.checkpoint.CopyFrom(checkpoint_infos(self._log, self._reads, [state.checkpoint])[0])
@@ -352,8 +340,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         await self._log.ready(read_options(request.options, context))
         items = page_items("limit", request.limit)
         page = self._log.read_or_stop(lambda: self._reads.mutations(target, request.after_seq, items))
-        version = event_versions.version_read(context)
-        listed = [messages.mutation(mutation, version, raw=request.raw) for mutation in page.items]
+        listed = [messages.mutation(mutation, raw=request.raw) for mutation in page.items]
         return state_pb2.ListMutationsResponse(header=self._headers.make(), mutations=listed, more=page.more)
 
     @calls.unary
@@ -430,7 +417,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         agent = request.agent if request.HasField("agent") else None
         prefix = request.agent_prefix if request.HasField("agent_prefix") else None
         after = position_of(request.after) if request.HasField("after") else None
-        version, timeout_s = event_versions.version_read(context), calls.timeout_s(context)
+        timeout_s = calls.timeout_s(context)
         check_name("namespace", request.namespace)
         for field, name in (("agent", agent), ("agent_prefix", prefix)):
             if name:
@@ -446,41 +433,11 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         async with contextlib.aclosing(self._feed.watch(watched, after, report_at)) as batches:
             try:
                 async for batch in batches:
-                    events = watch_events.event_messages(batch.events, version)
+                    events = watch_events.event_messages(batch.events)
                     header = None if events else self._headers.make()
                     yield state_pb2.WatchResponse(events=events, cursor=messages.revision(batch.cursor), header=header)
             except (DatabaseDamagedError, DiskFailedError) as error:
                 raise self._log.stop_for_damage(error) from error
-
-
-async def catch_up_for_adds(log: ReplicatedLog, operations: Iterable[state_pb2.Operation], timeout_s: float) -> None:
-    """Apply all committed entries if `check_adds` would refuse now: one of them may raise the version.
-
-    Raises:
-        Unavailable: no majority answered.
-    """
-    if log.version < Since.ADD_OPERATION and _has_add(operations):
-        await log.catch_up(timeout_s)
-
-
-def check_adds(version: int, operations: Iterable[state_pb2.Operation]) -> None:
-    """Raise `Invalid`, as older nodes do, if there is an ADD that a member cannot read."""
-    if version < Since.ADD_OPERATION and _has_add(operations):
-        raise Invalid(
-            "the operation `add` can be used only once all nodes are upgraded to this version",
-            reason=Reason.INVALID_OPERATION,
-            metadata={"field": "kind"},
-        )
-
-
-def _has_add(operations: Iterable[state_pb2.Operation]) -> bool:
-    return any(operation.kind == state_pb2.OPERATION_KIND_ADD for operation in operations)
-
-
-def _operations(requests: Iterable[state_pb2.AppendRequest]) -> Iterator[state_pb2.Operation]:
-    for request in requests:
-        for mutation in request.mutations:
-            yield from mutation.operations
 
 
 def checkpoint_infos(

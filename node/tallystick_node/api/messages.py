@@ -9,7 +9,6 @@ from typing import Final
 
 from tallystick._model.fields import Fields
 from tallystick.v1 import common_pb2, context_pb2, lease_pb2, schema_pb2, state_pb2
-from tallystick_node.api import event_versions
 from tallystick_node.api.headers import revision as revision
 from tallystick_node.core.branches import ForkedEvent
 from tallystick_node.core.contexts import ContextRecord, VersionRecord
@@ -74,16 +73,13 @@ _agent: Final = fields(
 )
 
 
-def mutation(decided: MutationEvent, version: int, *, raw: bool = False) -> state_pb2.DecidedMutation:
+def mutation(decided: MutationEvent, *, raw: bool = False) -> state_pb2.DecidedMutation:
     """Return the message of a mutation.
 
     Args:
-        version: version of events that the client can read.
         raw: whether to return the serialized mutation, whose hash the log contains, instead of a message.
     """
     read = None if raw else state_pb2.Mutation.FromString(decided.raw)
-    if read is not None:
-        event_versions.make_readable(read, version)
     return _mutation(decided, mutation=read, raw=decided.raw if raw else b"")
 
 

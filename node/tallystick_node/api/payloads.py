@@ -53,9 +53,7 @@ class PayloadServicer(calls.StoreServicer, payload_pb2_grpc.PayloadServiceServic
     @calls.unary
     async def PutChunks(self, request: payload_pb2.PutChunksRequest, context: Context) -> payload_pb2.PutChunksResponse:
         actor, timeout_s = calls.actor(context, request.actor), calls.timeout_s(context)
-        command = PutChunks(
-            self._log.unix_ms(), request.namespace, tuple(request.chunks), actor, self._for_run(request.for_run)
-        )
+        command = PutChunks(self._log.unix_ms(), request.namespace, tuple(request.chunks), actor, request.for_run)
         done = await self._log.submit(command, timeout_s, ChunksResult)
         return payload_pb2.PutChunksResponse(
             header=self._headers.make(), stored=done.stored, revision=messages.revision(done.position)
@@ -67,9 +65,7 @@ class PayloadServicer(calls.StoreServicer, payload_pb2_grpc.PayloadServiceServic
     ) -> payload_pb2.PutPayloadResponse:
         """Create a payload of stored chunks. If it exists, restart the time for which it is kept unreferenced."""
         actor, timeout_s = calls.actor(context, request.actor), calls.timeout_s(context)
-        command = PutPayload(
-            self._log.unix_ms(), request.namespace, request.manifest, actor, self._for_run(request.for_run)
-        )
+        command = PutPayload(self._log.unix_ms(), request.namespace, request.manifest, actor, request.for_run)
         done = await self._log.submit(command, timeout_s, PayloadResult)
         return payload_pb2.PutPayloadResponse(
             header=self._headers.make(), payload=_info(done.record), replayed=done.replayed

@@ -52,7 +52,7 @@ class PermitServicer(calls.StoreServicer, permit_pb2_grpc.PermitServiceServicer)
             request.period_ms,
             request.period_units,
         )
-        done = await self._log.submit(command, calls.timeout_s(context), PermitResult, what="a limit")
+        done = await self._log.submit(command, calls.timeout_s(context), PermitResult)
         if done.is_circle:
             raise circle_at(request.limit)
         return self._response(done.permit, should_stay=done.should_stay)
@@ -81,7 +81,7 @@ class PermitServicer(calls.StoreServicer, permit_pb2_grpc.PermitServiceServicer)
     async def SetAwaitedRuns(self, request: pb.SetAwaitedRunsRequest, context: Context) -> pb.PermitResponse:
         target, runs = messages.target(request.agent), tuple(request.runs)
         command = permits.SetAwaitedRuns(self._log.unix_ms(), target, request.epoch, request.number, runs)
-        await self._log.submit(command, calls.timeout_s(context), PermitResult, what="a limit")
+        await self._log.submit(command, calls.timeout_s(context), PermitResult)
         return self._response(None)
 
     @calls.unary

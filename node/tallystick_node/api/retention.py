@@ -38,7 +38,6 @@ from tallystick_node.services.retention.log_reader import PART_MUTATIONS, LogRea
 from tallystick_node.services.retention.plan import is_bounded
 from tallystick_node.services.retention.task import DECIDE_TIMEOUT_S, LogRetained, RetentionTask
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.versions import Since
 
 PLAN_SHARE: Final = 0.5
 """Part of the caller's time limit after which a page ends early."""
@@ -156,7 +155,6 @@ class RetentionServicer(calls.StoreServicer, retention_pb2_grpc.RetentionService
         """
         actor, timeout_s = calls.actor(context, request.actor), calls.timeout_s(context)
         check_target(messages.target(request.agent))
-        await self._log.wait_version(Since.REMOVALS, "compacting a log", timeout_s)
         await self._log.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
         if archive := self._logs.policy(request.agent.namespace).archive:
             response = await self._task.alone(partial(self._compact, request, actor, archive, DECIDE_TIMEOUT_S))
@@ -179,9 +177,7 @@ class RetentionServicer(calls.StoreServicer, retention_pb2_grpc.RetentionService
             epoch=request.epoch,
             actor=calls.actor(context, request.actor),
         )
-        done = await self._log.submit(
-            with_key(command, request.idempotency_key), timeout_s, CheckpointsDeleteResult, what="deleting checkpoints"
-        )
+        done = await self._log.submit(with_key(command, request.idempotency_key), timeout_s, CheckpointsDeleteResult)
         return retention_pb2.DeleteCheckpointsResponse(
             header=self._headers.make(),
             deleted=done.deleted,

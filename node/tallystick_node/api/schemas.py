@@ -8,7 +8,7 @@ from typing import Final
 import orjson
 
 from tallystick._model.fields import Fields
-from tallystick.errors import Conflict, Invalid, Reason, Unavailable
+from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.v1 import schema_pb2, schema_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
@@ -26,12 +26,10 @@ from tallystick_node.core.schemas import (
 )
 from tallystick_node.schemas.compatibility import incompatibilities
 from tallystick_node.schemas.document_rules import validate_document
-from tallystick_node.schemas.references import has_simple_references
 from tallystick_node.schemas.validators import Problem, Validators, compile_document
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.schemas import SchemaAfter
-from tallystick_node.versions import Since
 
 ATTEMPTS: Final = 8
 """Attempts at a registration without an explicit version while other clients register versions of the same schema."""
@@ -67,15 +65,8 @@ class SchemaServicer(calls.StoreServicer, schema_pb2_grpc.SchemaServiceServicer)
         check_name("namespace", namespace)
         check_subject(subject)
         document = _compile_document(request.document)
-        needs_version = Since.ALWAYS if has_simple_references(orjson.loads(document)) else Since.SCHEMA_REFERENCES
         for left in reversed(range(ATTEMPTS)):
             await self._log.catch_up(timeout_s)
-            if self._log.version < needs_version:
-                raise Unavailable(
-                    "a schema can have references other than # and #/$defs/NAME, $id, and anchors only once all nodes "
-                    "are upgraded to this version",
-                    reason=Reason.BEHIND,
-                )
             newest = self._newest(namespace, subject)
             following = newest.version + 1 if newest is not None else 1
             if newest is not None and newest.document == document:

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from tallystick.errors import Invalid, Reason, Unavailable
+from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2, step_pb2, step_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.headers import Headers
-from tallystick_node.api.logs import catch_up_for_adds, check_adds
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.core.checks import check_count, check_name, check_target
@@ -49,7 +48,6 @@ from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.versions import Since
 
 type _EndCommand = EndStep
 """Within the servicer, `EndStep` is the name of a method."""
@@ -84,7 +82,6 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
     async def BeginStep(self, request: step_pb2.BeginStepRequest, context: Context) -> step_pb2.BeginStepResponse:
         """Begin an attempt at a step. If the step is running or completed, return it unchanged."""
         target, name, timeout_s = messages.target(request.agent), request.name, calls.timeout_s(context)
-        await self._log.wait_begun(timeout_s)
         mutation = step_begun_mutation(
             name, request.retry_of + 1, request.input_digest, request.cause, _observed(request)
         )
@@ -96,25 +93,22 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             mutation,
             epoch=request.epoch,
             actor=calls.actor(context, request.actor),
-            has_named_effect=self._log.version >= Since.STEP_CHANGES,
+            has_named_effect=True,
             expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
             elapsed_ms=request.elapsed_ms,
             call=call_mutation(request.call) if request.call else None,
         )
-        if command.expected_seq is not None:  # `submit` takes 0 for a field that isn't set.
-            await self._log.wait_version(Since.DEFERRED_BEGINS, "a condition for the begin of a step", timeout_s)
         done = await self._log.submit(command, timeout_s, StepResult, key=request.idempotency_key)
         return step_pb2.BeginStepResponse(
             header=self._headers.make(),
             step=self._step(target, done.record, done.end),
             granted=done.is_granted,
             replayed=done.replayed,
-            may_change_state=self._log.version >= Since.STEP_CHANGES,
+            may_change_state=True,
         )
 
     @calls.unary
     async def EndStep(self, request: step_pb2.EndStepRequest, context: Context) -> step_pb2.EndStepResponse:
-        await self._check_preview(request, context)
         name, attempt, cause, observed = request.name, request.attempt, request.cause, _observed(request)
         match request.WhichOneof("end"):
             case "result":
@@ -151,7 +145,6 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
                 "`begins` and `releases_lease` need the epoch of a lease, and `begins` is only for attempt 1",
                 metadata={"field": "begins" if request.begins else "releases_lease"},
             )
-        await self._log.wait_version(Since.DEFERRED_BEGINS, "ending a step that has not begun", timeout_s)
         now_ms, target, epoch, actor = end.time_unix_ms, end.target, end.epoch, end.actor
         commands = [encode_request(end, request.idempotency_key)]
         if request.begins:
@@ -183,13 +176,6 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         if request.operations and request.refused_change:
             raise Invalid("a change is either made or refused", metadata={"field": "refused_change"})
         timeout_s = calls.timeout_s(context)
-        if not await self._log.has_version(Since.STEP_CHANGES, timeout_s):
-            raise Unavailable(
-                "a step can change the state only once all nodes are upgraded to this version", reason=Reason.BEHIND
-            )
-        await self._check_preview(request, context)
-        await catch_up_for_adds(self._log, request.operations, timeout_s)
-        check_adds(self._log.version, request.operations)
         mutation = completed_mutation(
             request.name,
             request.attempt,
@@ -269,13 +255,6 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         command = EndTurn(self._log.unix_ms(), target, request.turn, mutation, epoch=request.epoch, actor=actor)
         done = await self._log.submit(command, calls.timeout_s(context), TurnResult, key=request.idempotency_key)
         return _turn_response(done, header=self._headers.make())
-
-    async def _check_preview(
-        self, request: step_pb2.EndStepRequest | step_pb2.CompleteStepRequest, context: Context
-    ) -> None:
-        """Older nodes would not find the result behind a preview."""
-        if request.preview:
-            await self._log.wait_version(Since.DEFERRED_BEGINS, "the preview of a step", calls.timeout_s(context))
 
     def _selected_steps(
         self, target: Target, request: step_pb2.ListStepsRequest, items: int

@@ -12,7 +12,6 @@ from tallystick.v1 import common_pb2, context_pb2, team_pb2, team_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.headers import Headers, position_of
-from tallystick_node.api.logs import catch_up_for_adds, check_adds
 from tallystick_node.core import limits, teams, transactions
 from tallystick_node.core.agent_deletions import AgentsDeleteResult, DeleteAgents, NamedDeletion
 from tallystick_node.core.checks import check_name
@@ -34,11 +33,10 @@ from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import AtSeq, StateQueries
-from tallystick_node.versions import Since
 
 _IDLE_PAGE: Final = 200
 _ORDERED_BY_NAME: Final = 2
-"""The peer version, and the `Transact.version`, from which on the parts are applied in the order of their names."""
+"""The `Transact.version` from which on the parts are applied in the order of their names."""
 
 
 class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
@@ -53,10 +51,6 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
     @calls.unary
     async def Transact(self, request: team_pb2.TransactRequest, context: Context) -> team_pb2.TransactResponse:
         timeout_s = calls.timeout_s(context)
-        await self._log.wait_begun(timeout_s)
-        operations = [each for part in request.parts for mutation in part.mutations for each in mutation.operations]
-        await catch_up_for_adds(self._log, operations, timeout_s)
-        check_adds(self._log.version, operations)
         command = self._transaction(request, calls.actor(context, request.actor))
         command = with_key(command, request.idempotency_key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
@@ -95,7 +89,6 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
         self, request: team_pb2.FindIdleAgentsRequest, context: Context
     ) -> team_pb2.FindIdleAgentsResponse:
         check_name("namespace", request.namespace)
-        await self._log.wait_version(Since.IDLE_AGENTS, "deleting idle agents", calls.timeout_s(context))
         await self._log.confirm_time(calls.timeout_s(context))
         if not self._log.knows_time:
             raise Unavailable("the clocks of the nodes disagree, so the ages of agents are unknown; correct the clocks")
@@ -216,22 +209,19 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
         self, command: DeleteAgents, request: team_pb2.TransactRequest, timeout_s: float
     ) -> AgentsDeleteResult:
         """Delete agents, atomically with the parts of `request` and under its key. The command's time is set here."""
-        await self._log.wait_version(Since.REMOVALS, "deleting several agents at once", timeout_s)
         transaction = self._transaction(request, command.actor) if request.parts else None
-        command = replace(
-            command, time_unix_ms=self._log.unix_ms(), transaction=transaction, for_run=self._for_run(request.for_run)
-        )
+        command = replace(command, time_unix_ms=self._log.unix_ms(), transaction=transaction, for_run=request.for_run)
         command = with_key(command, request.idempotency_key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
         return await self._checks.transact_and_delete(command, [part.mutations for part in request.parts], timeout_s)
 
     def _transaction(self, request: team_pb2.TransactRequest, actor: str) -> transactions.Transact:
-        version = _ORDERED_BY_NAME if self._log.version >= _ORDERED_BY_NAME else 0
         sizes = [(_target(request.namespace, part.agent), len(part.mutations)) for part in request.parts]
-        offsets = mutation_offsets(sizes, by_name=version > 0)
+        offsets = mutation_offsets(sizes, by_name=True)
         parts = [_admit_part(request.namespace, at, part, offsets[at]) for at, part in enumerate(request.parts)]
-        for_run = self._for_run(request.for_run)
-        return transactions.Transact(self._log.unix_ms(), tuple(parts), actor=actor, version=version, for_run=for_run)
+        return transactions.Transact(
+            self._log.unix_ms(), tuple(parts), actor=actor, version=_ORDERED_BY_NAME, for_run=request.for_run
+        )
 
     async def _checkpoint(self, namespace: str, name: str, read_from: ReadOptions) -> TeamCheckpointRecord:
         check_name("namespace", namespace)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from tallystick._model.fields import Converter
 from tallystick.v1 import lease_pb2, retention_pb2, schema_pb2, state_pb2
-from tallystick_node.api import event_versions, messages
+from tallystick_node.api import messages
 from tallystick_node.api.headers import revision
 from tallystick_node.api.messages import agent_ref, fields, lease_change
 from tallystick_node.api.retention import policy
@@ -51,14 +51,14 @@ _EVENTS: Final[Mapping[type[Event], tuple[str, Converter[Any, Any]]]] = {
 """The field of `WatchEvent` for each event, and its converter. No filter wants the events that are missing here."""
 
 
-def event_messages(decided: Iterable[Event], version: int) -> list[state_pb2.WatchEvent]:
-    """Return the messages of events, without those that a client with this version cannot read."""
-    return [each for each in (_event(one, version) for one in decided) if event_versions.is_read(each, version)]
+def event_messages(decided: Iterable[Event]) -> list[state_pb2.WatchEvent]:
+    """Return the messages of events."""
+    return [_event(each) for each in decided]
 
 
-def _event(decided: Event, version: int) -> state_pb2.WatchEvent:
+def _event(decided: Event) -> state_pb2.WatchEvent:
     if isinstance(decided, MutationEvent):
-        return state_pb2.WatchEvent(agent=agent_ref(decided.target), mutation=messages.mutation(decided, version))
+        return state_pb2.WatchEvent(agent=agent_ref(decided.target), mutation=messages.mutation(decided))
     field, convert = _EVENTS[type(decided)]
     target = getattr(decided, "target", None)
     agent = agent_ref(target) if target is not None else None

@@ -35,7 +35,6 @@ from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChange
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.run_listings import RunFilter
-from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -86,21 +85,16 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         if request.HasField("parent"):
             await self._log.catch_up(calls.timeout_s(context))
             parent = self._find(Target(target.namespace, request.parent.agent), request.parent.id).number
-        if request.budget or request.if_busy == pb.IF_BUSY_REPLACE:
-            await self._check_run_options(context)
         is_delayed = request.at_unix_ms or request.delay_ms
         if request.timeout_ms and not is_delayed:  # A delayed claim counts the time limit from this command.
             await self._log.confirm_time(calls.timeout_s(context))
         now = await self._known_unix_ms(context) if is_delayed else self._log.unix_ms()
-        if (request.detailed_arguments or request.continues) and self._log.version < Since.ARGUMENT_DETAILS:
-            await self._log.catch_up(calls.timeout_s(context))  # A node that is behind doesn't know the version.
-        has_details = request.detailed_arguments and self._log.version >= Since.ARGUMENT_DETAILS
         command = runs.StartRun(
             now,
             target,
             request.id,
             request.workflow,
-            request.detailed_arguments if has_details else request.arguments,
+            request.detailed_arguments or request.arguments,
             at_unix_ms=request.at_unix_ms or (request.delay_ms and now + request.delay_ms),
             timeout_ms=request.timeout_ms,
             if_busy=_member(runs.IfBusy, request.if_busy),
@@ -108,11 +102,11 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             continues=request.continues,
             actor=calls.actor(context, request.actor),
             inherits_cancel=request.inherits_cancel,
-            fingerprint=runs.fingerprint_of(request.workflow, request.arguments) if has_details else b"",
-            has_marks=self._is_upgraded,
-            reserves=request.reserves and self._is_upgraded,
+            fingerprint=runs.fingerprint_of(request.workflow, request.arguments) if request.detailed_arguments else b"",
+            has_marks=True,
+            reserves=request.reserves,
             budget=request.budget,
-            for_run=self._for_run(request.for_run),
+            for_run=request.for_run,
         )
         response = await self._submit(command, context)
         if response.replayed:
@@ -188,7 +182,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     async def CancelRun(self, request: pb.CancelRunRequest, context: Context) -> pb.RunResponse:
         target, actor = _target(request.agent), calls.actor(context, request.actor)
         command = runs.CancelRun(
-            self._log.unix_ms(), target, request.id, request.is_forced, actor, request.descendants, self._is_upgraded
+            self._log.unix_ms(), target, request.id, request.is_forced, actor, request.descendants, has_marks=True
         )
         return await self._submit(command, context)
 
@@ -205,22 +199,17 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
 
     @calls.unary
     async def CheckRunOptions(
-        self, _request: pb.CheckRunOptionsRequest, context: Context
+        self, _request: pb.CheckRunOptionsRequest, _context: Context
     ) -> pb.CheckRunOptionsResponse:
-        await self._check_run_options(context)
+        """Clients of 0.4.0 ask this before they use a budget or `IF_BUSY_REPLACE`."""
         return pb.CheckRunOptionsResponse(header=self._headers.make())
-
-    async def _check_run_options(self, context: Context) -> None:
-        await self._log.wait_version(Since.BUDGETS, 'a budget or if_busy="replace"', calls.timeout_s(context))
 
     # Messages and schedules
 
     @calls.unary
     async def SendMessage(self, request: pb.SendMessageRequest, context: Context) -> pb.SendMessageResponse:
         target, actor = _target(request.agent), calls.actor(context, request.actor)
-        command = inbox.SendMessage(
-            self._log.unix_ms(), target, request.key, request.value, actor, self._for_run(request.for_run)
-        )
+        command = inbox.SendMessage(self._log.unix_ms(), target, request.key, request.value, actor, request.for_run)
         try:
             done = await self._log.submit(command, calls.timeout_s(context), inbox.MessageResult)
         except Invalid as error:  # The white space behind a message is its shape, which older clients don't send.
@@ -239,13 +228,13 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             _target(request.agent),
             request.name,
             request.workflow,
-            schedules.with_trace(request.arguments, request.trace if self._is_upgraded else b""),
+            schedules.with_trace(request.arguments, request.trace),
             cron,
             timezone,
             next_time_unix_ms(cron, timezone, now),
             calls.actor(context, request.actor),
             request.key,
-            self._for_run(request.for_run),
+            request.for_run,
             budget=request.budget,
         )
         return await self._submit_schedule(command, context)
@@ -267,7 +256,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     # Workers
 
     @calls.streaming
-    async def WatchWork(self, request: pb.WatchWorkRequest, context: Context) -> AsyncIterator[pb.WatchWorkResponse]:
+    async def WatchWork(self, request: pb.WatchWorkRequest, _context: Context) -> AsyncIterator[pb.WatchWorkResponse]:
         worker = pb.WorkerInfo(
             work=request.work, concurrency=request.concurrency, connected_unix_ms=self._log.unix_ms()
         )
@@ -275,15 +264,14 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         self._callers.update(caller)
         try:
             with self._workers.connected(worker):
-                async with aclosing(self._watch_work(request, context)) as news:
+                async with aclosing(self._watch_work(request)) as news:
                     async for each in news:
                         yield each
         finally:
             self._callers -= caller
 
-    async def _watch_work(self, request: pb.WatchWorkRequest, context: Context) -> AsyncGenerator[pb.WatchWorkResponse]:
+    async def _watch_work(self, request: pb.WatchWorkRequest) -> AsyncGenerator[pb.WatchWorkResponse]:
         work, holder = _work(request.work), request.work.holder
-        await self._log.wait_version(Since.WORKFLOWS, "a workflow", calls.timeout_s(context))
         sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
         clock, sent_s = asyncio.get_running_loop().time, 0.0
         while True:
@@ -335,15 +323,14 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 calls.actor(context, request.actor),
                 ignores_time=not self._log.knows_time,
                 is_repeated=request.is_repeated,
-                max_delay_ms=_CLAIM_DELAY_MS if self._log.version >= Since.CONFIRMED_TIME else 0,
-                run=work.run if self._is_upgraded else 0,
-                isolates=self._is_upgraded,
+                max_delay_ms=_CLAIM_DELAY_MS,
+                run=work.run,
+                isolates=True,
                 budgets=tuple(request.budgets),
-                begun_first=self._log.version >= Since.QUEUE_ORDER,
+                begun_first=True,
             )
 
         claim().check()
-        await self._log.wait_version(Since.WORKFLOWS, "a workflow", timeout_s)
         await self._log.catch_up(timeout_s)
         if request.limit and not work.run and self._log.knows_time and not self._rows.is_paused:
             await self._fire_schedules(work, timeout_s)
@@ -361,11 +348,6 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def AddOutput(self, request: pb.AddOutputRequest, context: Context) -> pb.AddOutputResponse:
         checks.check_count("batches", len(request.batches), limits.OUTPUT_BATCHES)
-        if not self._is_upgraded and any(
-            each.read_seq or each.condition.name or any(event.kind == pb.OUTPUT_KIND_USAGE for event in each.events)
-            for each in request.batches
-        ):
-            await self._log.catch_up(calls.timeout_s(context))
         now = self._log.unix_ms()
         commands = [
             (
@@ -376,12 +358,12 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                     each.epoch,
                     each.batch,
                     _events(each.events),
-                    each.read_seq if self._is_upgraded else 0,
-                    each.deadline_unix_ms if self._is_upgraded else 0,
+                    each.read_seq,
+                    each.deadline_unix_ms,
                     value_waits.condition_of(each.condition).text if each.condition.name else "",
-                    dates_usage=self._is_upgraded,
-                    collects=tuple(each.collects) if self._is_upgraded else (),
-                    collects_until=each.collects_until if self._is_upgraded else "",
+                    dates_usage=True,
+                    collects=tuple(each.collects),
+                    collects_until=each.collects_until,
                 ),
                 "",
             )
@@ -494,9 +476,9 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             request.knows_cancel,
             calls.actor(context, request.actor),
             conditions=tuple(value_waits.condition_of(each).text for each in request.conditions),
-            ends=request.ends if self._is_upgraded else 0,
-            wakes_on_failure=request.wakes_on_failure and self._is_upgraded,
-            keeps_conditions=request.keeps_conditions and self._is_upgraded,
+            ends=request.ends,
+            wakes_on_failure=request.wakes_on_failure,
+            keeps_conditions=request.keeps_conditions,
         )
         return await self._submit(command, context)
 
@@ -512,7 +494,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             request.read_seq,
             tuple(request.unseen),
             calls.actor(context, request.actor),
-            has_given_up=request.has_given_up and self._is_upgraded,
+            has_given_up=request.has_given_up,
         )
         return await self._submit(command, context)
 
@@ -541,7 +523,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                     each.name,
                     each.due_unix_ms,
                     _next(each, now),
-                    self._is_upgraded,
+                    has_trace=True,
                 ),
                 "",
             )
@@ -564,10 +546,6 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 "no timer can be set, since the clocks of the nodes disagree; correct them, or start the other nodes"
             )
         return self._log.unix_ms()
-
-    @property
-    def _is_upgraded(self) -> bool:
-        return self._log.version >= Since.RUN_LIFECYCLE
 
     def _wake_unix_ms(self, request: pb.SuspendRunRequest) -> int:
         """A claim begins no time limit while the clocks disagree. Such a run is woken for another claim that does."""
@@ -599,8 +577,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             is_paused=self._rows.is_paused,
             replayed=replayed,
             is_time_unknown=not self._log.knows_time,
-            can_wait_for_values=self._log.version >= Since.VALUE_WAITS,
-            can_cancel_descendants=self._is_upgraded,
+            can_wait_for_values=True,
+            can_cancel_descendants=True,
         )
 
     def _claimed_infos(self, claimed: Sequence[RunRecord]) -> list[pb.RunInfo]:

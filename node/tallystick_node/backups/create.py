@@ -58,7 +58,6 @@ class Sources:
         size_bytes: returns the approximate size of state and documents on disk.
         data_key: the key that the copies get; None if they are plain.
         hold_run_edits: keeps workflows from finishing edits of contexts between the two copies.
-        allows_run_edits: returns whether all nodes are new enough for such edits.
     """
 
     copies: SnapshotCopies
@@ -68,7 +67,6 @@ class Sources:
     size_bytes: Callable[[], int]
     data_key: DataKey | None = None
     hold_run_edits: Callable[[Callable[[], bool]], AbstractAsyncContextManager[object]] = nullcontext
-    allows_run_edits: Callable[[], bool] = lambda: False
 
 
 class Backups:
@@ -146,7 +144,7 @@ class Backups:
                 _remove(files[file.DOCUMENTS_NAME])
 
     def _may_have_run_edits(self) -> bool:
-        return self._sources.allows_run_edits() and self._sources.has_contexts()
+        return self._sources.has_contexts()
 
     async def _check(self, files: dict[str, Path]) -> None:
         stop = threading.Event()

@@ -27,7 +27,6 @@ from tallystick_node.cli.units import duration, read_duration
 from tallystick_node.storage.encryption.folder import open_stopped_folder
 from tallystick_node.storage.encryption.master_keys import MasterKey
 from tallystick_node.storage.errors import DataFolderInUseError, StorageError
-from tallystick_node.versions import Since
 
 _POLL_S: Final = 0.1
 
@@ -113,8 +112,6 @@ async def _endpoints_in_order(connection: Connection, nodes: Sequence[str]) -> l
     answering = {answer.status.node_id: answer.endpoint for answer in answers if answer.status is not None}
     if away := sorted(set(nodes or members) - answering.keys()):
         raise CliError(f"no answer from {', '.join(away)}", ExitCode.UNAVAILABLE, "Start all members first.")
-    if newest.cluster_version < Since.FILE_COMPACTION:
-        raise CliError("not all members run this version yet", ExitCode.UNAVAILABLE, "Finish the upgrade first.")
     # A given endpoint may be a load balancer, so prefer each node's own where this machine reaches it.
     async with connection.open() as client:
         for node_id, member in members.items():

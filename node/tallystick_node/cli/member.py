@@ -38,7 +38,6 @@ REPLACED: Final = "start it; if its data folder is damaged, move the folder away
 """Advice for a learner that is not connected."""
 
 _ASK_ENCRYPTION_S: Final = 3.0
-_NOT_ENCRYPTED: Final = ("off", "waits_for_upgrade", "waits_for_restart")
 _ENCRYPTION_ADVICE: Final = "Restart it with encryption_key and recovery_key."
 
 
@@ -348,7 +347,7 @@ async def _check_encryption(connection: Connection, client: tallystick.Client, n
     """
     ask_s = min(connection.timeout_s, _ASK_ENCRYPTION_S)
     answers = [one.status for one in await client.statuses(timeout_s=ask_s) if one.status is not None]
-    encrypted = [answer for answer in answers if answer.node_id != node_id and answer.encryption not in _NOT_ENCRYPTED]
+    encrypted = [answer for answer in answers if answer.node_id != node_id and answer.encryption != "off"]
     if not encrypted:
         return
     is_required = any(answer.requires_encryption for answer in encrypted)
@@ -359,11 +358,11 @@ async def _check_encryption(connection: Connection, client: tallystick.Client, n
         _warn_of_encryption(
             f"{node_id} does not say whether it is encrypted, as other members are. Without a key it {effect}."
         )
-    elif state in _NOT_ENCRYPTED and is_required:
+    elif state == "off" and is_required:
         raise CliError(
             f"{node_id} is not encrypted, and the cluster has require_encryption", ExitCode.REFUSED, _ENCRYPTION_ADVICE
         )
-    elif state in _NOT_ENCRYPTED:
+    elif state == "off":
         _warn_of_encryption(f"other members are encrypted, but {node_id} is not: it {effect}. {_ENCRYPTION_ADVICE}")
 
 

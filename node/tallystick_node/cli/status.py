@@ -35,8 +35,6 @@ _SECOND_TABLE = _COLUMNS.index("journal")
 _ENCRYPTION = {
     "on": "encrypted",
     "off": "not encrypted: encryption_key is not set",
-    "waits_for_upgrade": "not encrypted yet: upgrade all nodes, then restart",
-    "waits_for_restart": "not encrypted yet: all nodes are upgraded, restart",
     "waits_for_disk_space": "partly encrypted: free disk space for a copy of the largest file, then restart",
 }
 _NOT_ENFORCED = {

@@ -58,7 +58,7 @@ from tallystick_node.consensus.replica_digests import DigestExchange
 from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.consensus.version_upgrade import VersionView, raised_members
 from tallystick_node.storage.journal.journal import Entry, Flush, Journal
-from tallystick_node.versions import NEWEST_VERSION, Since
+from tallystick_node.versions import NEWEST_VERSION
 
 type Outcome[Result] = Applied[Result] | Refused | Undecided
 AddressedMessages = list[tuple[str, RaftMessage]]
@@ -107,7 +107,7 @@ class Replica[Result]:
         peer_versions: returns the newest minor peer version that each connected node reads. None: the cluster keeps its
             version.
         time: cluster time, which this class updates. None: proposals have no time.
-        effects_id: random id that this node gives the cluster if it is the leader that raises the version to 2.
+        effects_id: random id that this node gives the cluster if it is the first leader that raises the version.
         lease_clock: the clock of `ReadLease`. None: as a leader, this member asks a majority for all reads.
     """
 
@@ -705,7 +705,7 @@ class Replica[Result]:
     @property
     def _usable_lease(self) -> ReadLease | None:
         is_only_leader = self.raft.is_leader and not self.raft.has_asked_successor
-        return self._lease if is_only_leader and self.version >= Since.READ_LEASE else None
+        return self._lease if is_only_leader else None
 
     def _request_read(self) -> None:
         if not self._read.is_waiting:
@@ -728,7 +728,7 @@ class Replica[Result]:
                 self._lease.on_confirmed(read.number)
             else:
                 reply = ReadReply(number=read.number, index=read.index)
-                if self._time is not None and self.version >= Since.CONFIRMED_TIME:
+                if self._time is not None:
                     reply.clocks.CopyFrom(self._time.leader_clocks())
                 self._deferred.append((read.node_id, RaftMessage(term=self.raft.term, read_reply=reply)))
         self.raft.reads.clear()

@@ -6,6 +6,8 @@ only after it has applied the entry (`Replica.version`), so older programs never
 - Only members that are connected to the leader count, since a disconnected one may come back with an older program.
 - Each of them must have the newest members in its log first. Otherwise it would see a change of members and a new
   version as one step.
+- Neither rule holds below `OLDEST_VERSION`, since every node that is admitted reads that one. So the data of an older
+  release can be written as soon as a majority is up.
 - The log of a new cluster starts with this entry. The leader does not wait for members that have not started yet: they
   must read the newest version.
 - The group does not change: 1 in a new cluster, as released programs expect, and its own number in a restored one.
@@ -17,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from tallystick_node.consensus.members import FIRST_VERSION, Members
-from tallystick_node.versions import NEWEST_VERSION
+from tallystick_node.consensus.members import Members
+from tallystick_node.versions import NEWEST_VERSION, OLDEST_VERSION
 
 
 class VersionView(NamedTuple):
@@ -44,10 +46,10 @@ class VersionView(NamedTuple):
 def raised_members(leader_id: str, view: VersionView) -> Members | None:
     """Return the members with a higher version if all of them read it, else None."""
     members, others = view.members, [node_id for node_id in view.members.node_ids if node_id != leader_id]
-    unknown = NEWEST_VERSION if view.is_unused else FIRST_VERSION
+    unknown = NEWEST_VERSION if view.is_unused else OLDEST_VERSION
     version = min([NEWEST_VERSION, *(view.peer_versions.get(node_id, unknown) for node_id in others)])
-    if version <= members.version:
+    if not (view.is_unused or view.informed.issuperset(others)):
+        version = OLDEST_VERSION
+    if version <= members.version or not (view.is_unused or view.is_settled):
         return None
-    if view.is_unused or (view.is_settled and view.informed.issuperset(others)):
-        return members.numbered(version, members.group, members.effects_id or view.effects_id)
-    return None
+    return members.numbered(version, members.group, members.effects_id or view.effects_id)

@@ -36,8 +36,7 @@ RENUMBERED_BYTES: Final = 4 * 1024 * 1024
 costs about 2 s and 100 MiB for each MiB, in the compaction and for the first late edit on a node."""
 
 CARRIED_UPDATES: Final = 10_000
-"""Late updates of one writer that are converted to a new epoch; more go back to the client, and those of older clients
-are refused with `CONTEXT_QUOTA`."""
+"""Late updates of one writer that are converted to a new epoch; more go back to the client."""
 
 SEALS_KEPT: Final = 64
 """Compactions of a document after which a node still recognizes a repeated edit as one that it has."""

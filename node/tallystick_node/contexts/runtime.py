@@ -113,12 +113,10 @@ class ContextRuntime:
         self.hub.presence.on_local(self.exchange.push_presence)
         registry.listen(_ReplicationListener(self.exchange))
         self.verifying = ReplicaVerification(registry, self.exchange.compare, node_id=node_id, voters=voters)
-        self.compacting = EpochCompaction(
-            registry, DocumentQueries(self.hub), self.exchange.compare, voters, cluster.version
-        )
-        self.maintenance = ContextMaintenance(self.exchange, cluster.version)
+        self.compacting = EpochCompaction(registry, DocumentQueries(self.hub), self.exchange.compare, voters)
+        self.maintenance = ContextMaintenance(self.exchange)
         self.run_edits = RunEditService(
-            registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters, cluster.version
+            registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters
         )
         self.awaited = AwaitedValues(registry, self.merged, self.hub, self.run_edits)
         self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)

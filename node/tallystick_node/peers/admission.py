@@ -7,7 +7,6 @@ from typing import Final, cast
 
 import grpc
 
-from tallystick_node.consensus.members import FIRST_VERSION
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import (
     PEER_VERSION,
@@ -21,6 +20,7 @@ from tallystick_node.peers.identity import (
 )
 from tallystick_node.peers.limits import REMOVED_KEPT
 from tallystick_node.peers.refusals import PeerRefusedError, RefusedCallers
+from tallystick_node.versions import OLDEST_VERSION
 
 _SAN_KEY = "x509_subject_alternative_name"
 
@@ -42,7 +42,7 @@ class PeerAdmission:
         member_ids: Collection[str],
         *,
         require_certificate: bool,
-        version: Callable[[], int] = lambda: FIRST_VERSION,
+        version: Callable[[], int] = lambda: OLDEST_VERSION,
     ) -> None:
         self._local = local
         self._version = version
@@ -83,8 +83,8 @@ class PeerAdmission:
         return self._check_version(caller) or self.check_member(caller.node_id)
 
     def _check_version(self, caller: PeerIdentity) -> PeerRefusedError | None:
-        needed = self._version()
-        if needed > FIRST_VERSION and caller.minor_version < needed:
+        needed = max(self._version(), OLDEST_VERSION)
+        if caller.minor_version < needed:
             return PeerRefusedError(Refusal.OTHER_VERSION, too_old(caller.node_id, caller.minor_version, needed))
         return None
 

@@ -22,7 +22,6 @@ import grpc
 from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
-from tallystick_node.consensus.members import FIRST_VERSION
 from tallystick_node.host import periodic
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import LinkCounters, Refusal
@@ -39,6 +38,7 @@ from tallystick_node.peers.limits import HANDSHAKE_S
 from tallystick_node.peers.refusals import describe, refusal_of
 from tallystick_node.peers.send_queue import MESSAGE_BYTES, SendQueue, join_messages
 from tallystick_node.peers.tcp import OutgoingTCP, TCPDialler
+from tallystick_node.versions import OLDEST_VERSION
 
 _log: Final = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class PeerLink:
         on_removed: Callable[[str], None] | None = None,
         on_status: Callable[[LinkStatus], None] | None = None,
         host: Host,
-        version: Callable[[], int] = lambda: FIRST_VERSION,
+        version: Callable[[], int] = lambda: OLDEST_VERSION,
     ) -> None:
         self.peer_id: Final = peer_id
         self.endpoint: Final = endpoint
@@ -98,8 +98,8 @@ class PeerLink:
         self._refusal: Refusal | None = None
         self._on_removed = on_removed
         self._on_status = on_status
-        self._version = version
-        self._peer_version = FIRST_VERSION
+        self._version: Callable[[], int] = lambda: max(version(), OLDEST_VERSION)
+        self._peer_version = OLDEST_VERSION
 
     @property
     def is_connected(self) -> bool:
@@ -179,10 +179,10 @@ class PeerLink:
             return "the stream ended before it was accepted"
         if status.node_id != self.peer_id:
             return f"expected node {self.peer_id} at {self.endpoint}, but node {status.node_id} answered"
-        self._peer_version = status.version or FIRST_VERSION
+        self._peer_version = status.version
         if self.is_too_old:
             return too_old(self.peer_id, self._peer_version, self._version())
-        if self._local.encryption.refuses(PeerEncryption.parse(status.encryption)):  # an older node accepts the link
+        if self._local.encryption.refuses(PeerEncryption.parse(status.encryption)):
             return not_encrypted(self.peer_id, self._local.node_id)
         if self._on_status is not None:
             self._on_status(status)

@@ -15,13 +15,14 @@ import grpc
 from tallystick._util.long_lived import LongLivedTasks
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
-from tallystick_node.consensus.members import FIRST_VERSION, Members
+from tallystick_node.consensus.members import Members
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import LinkCounters, Refusal
 from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import LocalNode
 from tallystick_node.peers.link import PeerLink
 from tallystick_node.peers.servicer import PeerServicer
+from tallystick_node.versions import OLDEST_VERSION
 
 STALLED_CHECKS: Final = 12
 """Regular checks after which an uncommitted removal, or an unknown caller without a leader, leads to new links."""
@@ -55,7 +56,7 @@ class PeerLinks:
         on_removed: Callable[[str], None] | None = None,
         on_status: Callable[[LinkStatus], None] | None = None,
         host: Host,
-        version: Callable[[], int] = lambda: FIRST_VERSION,
+        version: Callable[[], int] = lambda: OLDEST_VERSION,
     ) -> None:
         self._local = local
         self._credentials = credentials

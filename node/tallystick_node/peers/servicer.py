@@ -20,7 +20,6 @@ import grpc
 from tallystick.log.v1 import log_pb2
 from tallystick.peer.v1.peer_pb2 import LinkStatus
 from tallystick_node.consensus.interfaces import Receiver
-from tallystick_node.consensus.members import FIRST_VERSION
 from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import IncomingCounters, Refusal
 from tallystick_node.peers.grpc_setup import LINK_METHOD, PEER_SERVICE
@@ -30,7 +29,7 @@ from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.peers.send_queue import BadFrameError, FrameTooLargeError, split_frame
 from tallystick_node.peers.streams import Incarnations, Stream, Streams
 from tallystick_node.peers.tcp import FramesPort, IncomingTCP
-from tallystick_node.versions import NEWEST_VERSION
+from tallystick_node.versions import NEWEST_VERSION, OLDEST_VERSION
 
 _log: Final = logging.getLogger(__name__)
 
@@ -63,7 +62,7 @@ class PeerServicer:
         *,
         require_certificate: bool,
         members: Callable[[], log_pb2.Members] = log_pb2.Members,
-        version: Callable[[], int] = lambda: FIRST_VERSION,
+        version: Callable[[], int] = lambda: OLDEST_VERSION,
         decided_members: Callable[[], log_pb2.Members] = log_pb2.Members,
         logs: MemberLogs | None = None,
         frames_port: FramesPort | None = None,

@@ -300,7 +300,7 @@ class NodeParts:
             self.certificates.alarms,
             functools.partial(self.member_data.lost, self.links, self.peers),
             self.guard,
-            self._data.encryption_at,
+            self._data.encryption,
             lambda: self.plain_members.alarms,
         )
 
@@ -371,7 +371,6 @@ class NodeParts:
             size_bytes=lambda: database.size_bytes + (documents.stat().st_size if documents.exists() else 0),
             data_key=self._data_key,
             hold_run_edits=contexts.hold_run_edits,
-            allows_run_edits=contexts.run_edits.is_available,
         )
         return Backups(self._config, self._host, self._log, sources, self.time.unix_ms)
 

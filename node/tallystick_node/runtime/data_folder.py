@@ -50,18 +50,13 @@ from tallystick_node.storage.limits import WAITING_COMMANDS
 from tallystick_node.storage.replaced_folder import move_replaced_data, replaced_data_id
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import STATE_NAME, discard, finish_interrupted_install, move_damaged_state
-from tallystick_node.versions import Since
 
 if TYPE_CHECKING:
     from tallystick_node.storage.encryption.node_keys import NodeKeys
 
 log = logging.getLogger(__name__)
 
-type EncryptionState = Literal["off", "on", "waits_for_upgrade", "waits_for_restart", "waits_for_disk_space"]
-_WAITING_REASONS: Final = {
-    "waits_for_upgrade": "not all members run a version with encryption: upgrade them, then restart this node",
-    "waits_for_disk_space": "the disk has no space for a copy of the largest file: free some, then restart this node",
-}
+type EncryptionState = Literal["off", "on", "waits_for_disk_space"]
 
 _SQLITE: Final = (3, 37, 0)
 """The first version with STRICT tables."""
@@ -97,11 +92,6 @@ class DataFolder(NamedTuple):
     data_keys: DataKeys | None = None
     """None if the folder is plain."""
     encryption: EncryptionState = "off"
-
-    def encryption_at(self, cluster_version: int) -> EncryptionState:
-        """Return the state of encryption, now that the cluster has this version."""
-        may_restart = self.encryption == "waits_for_upgrade" and cluster_version >= Since.ENCRYPTION
-        return "waits_for_restart" if may_restart else self.encryption
 
 
 def root_cause(error: BaseException) -> BaseException:
@@ -150,7 +140,7 @@ def _open_parts(config: NodeConfig, host: Host, data_keys: DataKeys | None) -> I
 
 
 def prepare_encryption(config: NodeConfig, host: Host, keys: NodeKeys) -> Encryption:
-    """Encrypt the data folder if the cluster allows it, or finish that. Blocks for about 4 s for each 100 MB.
+    """Encrypt the data folder, or finish that. Blocks for about 4 s for each 100 MB.
 
     Raises:
         StorageError: as `open_data`.
@@ -159,29 +149,25 @@ def prepare_encryption(config: NodeConfig, host: Host, keys: NodeKeys) -> Encryp
     folder = config.data_folder
     with _open_identity(config, host):
         keyring = keys.existing()
-        if keyring is None and _may_encrypt(config, host):
+        if keyring is None:
+            _check_tls(config, host)
             keyring = keys.create()
-        state: EncryptionState = "waits_for_upgrade" if keyring is None else _encrypt(config, keyring)
-        if why := _WAITING_REASONS.get(state):
+        if (state := _encrypt(config, keyring)) == "waits_for_disk_space":
+            why = "the disk has no space for a copy of the largest file: free some, then restart this node"
             log.warning("the data folder is not encrypted yet", extra={"event": "encryption_waits", "why": why})
         for path in plain_leftovers(folder):
             extra = {"event": "plain_data_left", "path": str(path)}
             log.warning("data from before this node was replaced is not encrypted: remove it", extra=extra)
-        return Encryption(None if keyring is None else keyring.data_keys, find_keyring(folder), state)
+        return Encryption(keyring.data_keys, find_keyring(folder), state)
 
 
-def _may_encrypt(config: NodeConfig, host: Host) -> bool:
-    """Return whether a plain folder is empty, or all members can read the copies that it would send.
-
-    A node in term 0 has received nothing yet, though its journal has the entry with which every log begins.
-    """
-    if not any((config.data_folder / name).exists() for name in (JOURNAL_NAME, STATE_NAME)):
-        return True
-    with _open_parts(config, host, None) as (journal, database):
-        members, is_empty = _members(database), journal.last_index == 0 or journal.hard_state.term == 0
-    if config.tls is None and len(members.all) > 1:
-        raise tls_needed()
-    return is_empty or members.version >= Since.ENCRYPTION or len(members.all or config.members) == 1
+def _check_tls(config: NodeConfig, host: Host) -> None:
+    """Refuse to encrypt a plain folder without TLS if its log has other members than the settings."""
+    if any((config.data_folder / name).exists() for name in (JOURNAL_NAME, STATE_NAME)):
+        with _open_parts(config, host, None) as (_, database):
+            members = _members(database)
+        if config.tls is None and len(members.all) > 1:
+            raise tls_needed()
 
 
 def _members(database: Database) -> Members:

@@ -62,7 +62,7 @@ class NodeStatus:
         certificate_alarms: Callable[[], Mapping[str, str]],
         lost_data: Callable[[], dict[str, str]],
         guard: Guard,
-        encryption_at: Callable[[int], str],
+        encryption: str,
         encryption_alarms: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._config = config
@@ -78,7 +78,7 @@ class NodeStatus:
         self._certificate_alarms = certificate_alarms
         self._lost_data = lost_data
         self._guard = guard
-        self._encryption_at = encryption_at
+        self._encryption = encryption
         self._encryption_alarms = encryption_alarms
         self._started_s = host.clock()
 
@@ -134,7 +134,7 @@ class NodeStatus:
             retention=_retention(self._retention.retained),
             cluster_version=self._replica.version,
             clock_offset_ms=self._time.offset_ms,
-            encryption=self._encryption_at(self._replica.version),
+            encryption=self._encryption,
             access_mode=self._guard.active.rules.mode if self._guard.active.has_document else "",
             requires_encryption=self._config.require_encryption,
         )

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence, 
 from dataclasses import dataclass
 from typing import Final, cast
 
-from tallystick._rpc.older_nodes import upgrade_needed
 from tallystick.errors import (
     Compacted,
     Corrupt,
@@ -49,7 +48,7 @@ from tallystick_node.encoding.commands import (
 )
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, StorageError
-from tallystick_node.versions import NEWEST_VERSION, Since
+from tallystick_node.versions import NEWEST_VERSION, OLDEST_VERSION, Since
 
 DEFAULT_PAGE_ITEMS: Final = 100
 """Page size when the caller gives no limit."""
@@ -58,6 +57,7 @@ BARRIER_TIMEOUT_S: Final = 3.0
 """Maximum time that a linearizable read waits for a majority."""
 
 _RETRY_S: Final = 0.2
+_RAISE_S: Final = 0.02
 _LAG_S: Final = 0.5
 """After this time without reaching a position, a node asks the leader whether it exists at all."""
 
@@ -138,7 +138,7 @@ class ReplicatedLog:
 
     @property
     def effects_id(self) -> bytes:
-        """The cluster's random id for effect keys; empty before version 2."""
+        """The cluster's random id for effect keys; empty until this node has applied a version."""
         return self._replica.effects_id
 
     @property
@@ -162,20 +162,19 @@ class ReplicatedLog:
     # Writes
 
     async def submit[OutcomeT](
-        self, command: Command, timeout_s: float, expected: type[OutcomeT], *, key: str = "", what: str = "this call"
+        self, command: Command, timeout_s: float, expected: type[OutcomeT], *, key: str = ""
     ) -> OutcomeT:
         """Commit a command, and return its result once this node has applied it.
 
         Args:
             key: idempotency key for a command of a log or a step. Other commands contain their keys.
-            what: the feature, for the error if a member cannot read the command yet.
 
         Raises:
             Refused: the command breaks a rule, or the state machine refused it.
             Unavailable, Undecided: as `propose`; or `BEHIND`, a member has an older version than the command needs.
         """
         if self.version < NEWEST_VERSION:
-            await self.wait_version(required_version(command), what, timeout_s)
+            await self.wait_version(required_version(command), "this call", timeout_s)
         (outcome,) = await self.propose(_encode(command, key), timeout_s)
         return unwrap_outcome(outcome, expected)
 
@@ -210,6 +209,7 @@ class ReplicatedLog:
             Unavailable: nothing was written.
             Undecided: the commands may have been committed; retry.
         """
+        await self.wait_version(Since.ALWAYS, "writing", timeout_s)
         recheck = RECHECK.get()
         if recheck is None:
             return await self._propose(data, timeout_s)
@@ -290,15 +290,6 @@ class ReplicatedLog:
         else:
             await self.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
 
-    async def wait_begun(self, timeout_s: float) -> None:
-        """Wait until this node has applied its first entry, and so knows which commands every member reads.
-
-        Raises:
-            Unavailable: that took too long.
-        """
-        if not self.is_begun:
-            await self.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
-
     async def wait_version(self, needed: Since, what: str, timeout_s: float) -> None:
         """Return if every member reads the commands of a version. This node may not have applied that news yet.
 
@@ -308,14 +299,15 @@ class ReplicatedLog:
         Raises:
             Unavailable: `BEHIND`, a member has an older version.
         """
-        if not await self.has_version(needed, timeout_s):
-            raise upgrade_needed(f"{what} works only once all nodes are upgraded to this version")
-
-    async def has_version(self, needed: Since, timeout_s: float) -> bool:
-        """Return whether every member reads the commands of a version, after catching up if it doesn't seem so."""
+        if self.version >= needed:
+            return
+        deadline = deadline_in(timeout_s := min(timeout_s, BARRIER_TIMEOUT_S))
+        await self.catch_up(timeout_s)
+        # The first leader of older data is about to raise the version. That is no event which could be awaited.
+        while self.version < OLDEST_VERSION and deadline_in(_RAISE_S) < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_RAISE_S)
         if self.version < needed:
-            await self.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
-        return self.version >= needed
+            raise Unavailable(f"{what} works only once all nodes are upgraded to this version", reason=Reason.BEHIND)
 
     async def reach(self, position: int, timeout_s: float) -> None:
         """Wait until this node has applied a global position.

@@ -12,7 +12,6 @@ from tallystick_node.core.workflows.runs import RemoveEndedRuns, RunsResult
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.workflow_changes import WorkflowChanges
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
-from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -41,14 +40,10 @@ class RunRemovalTask:
             left_ms = self._log.read_or_stop(self._next_unix_ms) - self._log.unix_ms()
             await asyncio.sleep(max(pause_s, left_ms / 1000) if left_ms >= 0 else await self._remove())
 
-    @property
-    def _keeps_needed(self) -> bool:
-        return self._log.version >= Since.RUN_LIFECYCLE
-
     def _next_unix_ms(self) -> int:
         """Return when something is to be removed. What ends from now on is kept at least as long as output is."""
         tables, now = self._tables, self._log.unix_ms()
-        ended = partial(tables.ended, limit=1, keeps_needed=self._keeps_needed)
+        ended = partial(tables.ended, limit=1, keeps_needed=True)
         return min(
             [
                 now + self._output_ms,
@@ -65,7 +60,7 @@ class RunRemovalTask:
             return _REMOVE_AGAIN_S
         if self._log.read_or_stop(self._next_unix_ms) >= now:  # The time for removals can lag behind.
             return 1.0
-        command = RemoveEndedRuns(now, max(0, now - self._runs_ms), max(0, now - self._output_ms), self._keeps_needed)
+        command = RemoveEndedRuns(now, max(0, now - self._runs_ms), max(0, now - self._output_ms), keeps_needed=True)
         try:
             await self._log.submit(command, _SUBMIT_TIMEOUT_S, RunsResult)
         except TallystickError as error:

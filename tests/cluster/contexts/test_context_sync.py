@@ -206,7 +206,7 @@ async def test_late_edits_that_are_sent_again_in_a_larger_group_to_another_node_
     async with Cluster(tmp_path, flags=["--contexts"]) as cluster, contextlib.AsyncExitStack() as stack:
         for node_id in cluster.node_ids:
             await worker_pid(cluster, node_id)
-        await wait_version(cluster, Since.RENUMBERING, WAIT_S)
+        await wait_version(cluster, Since.EXACT_LATE_EDITS, WAIT_S)
         here, there = [await stack.enter_async_context(calling(cluster, node_id)) for node_id in "ab"]
         async with here.stream() as stream:
             await stream.until_acked(stream.send(stream.replica.set("k", 0)), QUORUM)

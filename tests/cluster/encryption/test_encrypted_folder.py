@@ -242,21 +242,13 @@ def set_members(folder, version):
         save_members(sql, Members.of(map(Member, "abc"), version).encode())
 
 
-def test_a_folder_stays_plain_until_all_members_read_encrypted_copies(plain, keys, caplog):
-    set_members(plain, 3)
-    with started(plain, masters_of(keys)) as data:  # the members in the log count, not those of the settings
-        assert data.data_keys is None
-        assert [data.encryption_at(version) for version in (3, 4)] == ["waits_for_upgrade", "waits_for_restart"]
-    assert [record.event for record in caplog.records] == ["encryption_waits"]
-    assert json.loads((plain / "identity.json").read_text())["format"] == 1
-    assert not list(plain.glob("keyring*"))
-
-    set_members(plain, 4)
+def test_a_folder_of_the_first_release_is_encrypted_at_once_if_its_members_have_tls(plain, keys):
+    set_members(plain, 1)  # the members in the log count, not those of the settings
     node_keys = NodeKeys(plain, masters_of(keys), datetime.now(UTC))
     with pytest.raises(ConfigError, match="needs TLS"):
         prepare_encryption(replace(config_of(plain), tls=None), RealHost(), node_keys)
     with started(plain, masters_of(keys)) as data:
-        assert data.encryption_at(4) == "on"
+        assert data.encryption == "on"
     assert files_with(SECRET, plain) == []
 
 

@@ -12,7 +12,6 @@ import tallystick
 from tallystick import Consistency, Invalid, Mutation, Reason, history, ops
 from tallystick.outbox.apply_operations import apply
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
 
 NOISE = bytes(range(256))
 
@@ -119,18 +118,6 @@ def test_each_way_to_write_adds(write, has_schema):
         await write(client, ops.add("/n", 1))
         await write(client, ops.add("/n", 2))
         assert [each for each in await logged(client.agent("a")) if each] == [(ops.set("/n", 1),)]
-
-    run(scenario)
-
-
-@pytest.mark.parametrize("write", WAYS)
-def test_add_is_refused_while_a_member_has_an_older_version(write, monkeypatch):
-    monkeypatch.setattr(Replica, "version", 2)
-
-    async def scenario(cluster, client):
-        with pytest.raises(Invalid, match="once all nodes are upgraded"):
-            await write(client, ops.add("/n", 1))
-        assert await client.agent("a").get_state() == {}
 
     run(scenario)
 

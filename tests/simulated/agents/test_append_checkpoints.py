@@ -20,7 +20,6 @@ from tallystick import (
     ops,
 )
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import logs
 from tallystick_node.core.logs import Append
 from tallystick_node.core.state_machine import Tables
@@ -37,10 +36,7 @@ async def names(client: Client) -> list[str]:
     return [checkpoint.name async for checkpoint in client.agent("a").checkpoints()]
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_an_append_takes_its_checkpoint(version: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client sends a second request for it as long as the nodes do not read such appends."""
-    monkeypatch.setattr(Replica, "version", version)
+def test_an_append_takes_its_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     appended: list[Append] = []
 
     def recorded(tables: Tables, command: Append) -> Applied:
@@ -60,7 +56,7 @@ def test_an_append_takes_its_checkpoint(version: int, monkeypatch: pytest.Monkey
                 assert (done.seq, done.checkpoint.seq, done.checkpoint.hash) == (1, 1, done.hash)
                 assert (done.checkpoint.metadata, done.checkpoint.actor) == ({"rows": 5}, "me")
             assert done.replayed
-            assert {command.checkpoint is not None for command in appended} == {version > 1}
+            assert {command.checkpoint is not None for command in appended} == {True}
 
             many = await agent.append_many([Mutation.of(ops.increment("/n")) for _ in range(3)], checkpoint="c2")
             assert many.checkpoint is not None
@@ -107,30 +103,6 @@ def test_both_or_none() -> None:
                 if len(seen) == 3:
                     break
             assert seen == [CheckpointEvent, MutationEvent, CheckpointEvent]
-
-    run(scenario)
-
-
-def test_a_retry_over_an_upgrade_makes_one_of_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Begun as two requests and repeated as one, and the other way round: a node may learn late of the upgrade."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as client:
-            agent = client.agent("a")
-            for number, versions in enumerate(((1, 2), (2, 1)), start=1):
-                done = []
-                for version in versions:
-                    with monkeypatch.context() as node:
-                        node.setattr(Replica, "version", version)
-                        done.append(
-                            await agent.append(
-                                ops.increment("/n"), checkpoint=f"c{number}", idempotency_key=f"k{number}"
-                            )
-                        )
-                assert done[0].checkpoint is not None
-                assert done[0].checkpoint == done[1].checkpoint
-                assert done[1].seq == number
-            assert await names(client) == ["c1", "c2"]
 
     run(scenario)
 

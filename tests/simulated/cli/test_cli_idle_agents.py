@@ -14,10 +14,8 @@ from tallystick.integrations._connection import Connection
 from tallystick_node.api import teams
 from tallystick_node.cli.agent import idle
 from tallystick_node.cli.errors import ExitCode
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import idle_agents, limits
 from tallystick_node.storage.state.database import Database
-from tallystick_node.versions import Since
 from tests.simulated.cli import test_cli_workflows
 from tests.simulated.cli.test_cli_workflows import records
 from tests.simulated.workflows.harness import has_status, simulated
@@ -83,13 +81,11 @@ async def test_the_node_keeps_an_agent_that_is_used_after_it_was_found(cluster, 
 
 
 @simulated()
-async def test_unclear_options_and_older_nodes_delete_nothing(cluster, client, says, monkeypatch):
+async def test_unclear_options_delete_nothing(cluster, client, says):
     await write_to(client, "c")
     await cluster.sleep(21)
     for options in ((), ("--prefix", "c"), ("--idle", "1s"), ("c", "--dry-run"), ("c", "--idle", "9d")):
         assert (await says(cluster, "agent", "delete", *options, "--yes")).code == ExitCode.USAGE
-    monkeypatch.setattr(Replica, "version", Since.IDLE_AGENTS - 1)
-    assert "all nodes are upgraded" in (await says(cluster, *DELETE, "--yes")).err
     assert await names_in(client) == {"c"}
 
 

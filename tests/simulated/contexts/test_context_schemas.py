@@ -10,10 +10,7 @@ import pycrdt
 import pytest
 
 from tallystick._model.json import JSON
-from tallystick.errors import Invalid
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
-from tallystick_node.versions import Since
 
 
 def schema(*, strict: bool = True, **kinds: str) -> dict[str, JSON]:
@@ -78,19 +75,6 @@ def test_a_contradiction_is_logged(cluster: SimCluster, caplog: pytest.LogCaptur
 
     cluster.run(scenario)
     assert f"""differs from the given one in: root {root!r}, "strict".""" in caplog.text
-
-
-def test_nothing_is_added_before_all_nodes_are_upgraded(cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replica, "version", Since.ALWAYS)
-
-    async def scenario(_: SimCluster) -> None:
-        async with cluster.connect() as client:
-            await client.create_context("plan", schema=schema())
-            async with client.context("plan", schema=schema(tasks="map")) as plan:
-                with pytest.raises(Invalid, match="strict"):
-                    plan.map("tasks")
-
-    cluster.run(scenario)
 
 
 @pytest.mark.slow

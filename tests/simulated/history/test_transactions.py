@@ -10,8 +10,8 @@ import pytest
 
 from tallystick import Client, Invalid, Mutation, Reason, Revision, Transacted, ops
 from tallystick.testing import SimCluster
+from tallystick_node.api import teams
 from tallystick_node.consensus.cluster_time import ClusterClock
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import transactions
 from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.transactions import Transact
@@ -131,16 +131,11 @@ def test_a_retry_after_an_upgrade_of_the_cluster_has_no_effect(monkeypatch: pyte
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
             with monkeypatch.context() as older:
-                older.setattr(Replica, "version", 1)
+                older.setattr(teams, "_ORDERED_BY_NAME", 0)
                 await transfer(client, [("bob", 3), ("alice", -3)], "before")
-                assert versions == [0]  # older nodes know no others
+                assert versions == [0]  # as release 0.1.0 stored it
             assert (await transfer(client, [("bob", 3), ("alice", -3)], "before")).replayed
-            # A node may learn late that all have been upgraded.
-            await transfer(client, [("bob", 3), ("alice", -3)], "after")
-            with monkeypatch.context() as older:
-                older.setattr(Replica, "version", 1)
-                assert (await transfer(client, [("alice", -3), ("bob", 3)], "after")).replayed
-            assert await balances(client) == {"alice": -6, "bob": 6}
+            assert await balances(client) == {"alice": -3, "bob": 3}
 
     run(scenario)
 
@@ -167,11 +162,13 @@ async def forked_sum(client: Client, revision: Revision) -> int:
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("version", [0, 2])
 def test_a_fork_at_any_revision_has_all_of_a_transaction_or_nothing(
     version: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Replica, "version", version)
+    monkeypatch.setattr(teams, "_ORDERED_BY_NAME", version)
+    offsets = teams.mutation_offsets
+    monkeypatch.setattr(teams, "mutation_offsets", lambda sizes, **_: offsets(sizes, by_name=version > 0))
 
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

@@ -11,10 +11,8 @@ from tallystick import Denied, Reason, Revision, TallystickError, Unavailable, U
 from tallystick._rpc.calls import AttemptError
 from tallystick.testing import SimCluster
 from tallystick.v1 import cluster_pb2, context_pb2, maintenance_pb2, state_pb2
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction
 from tallystick_node.services import replicated_log
-from tallystick_node.versions import Since
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.harness.removal import events, kinds, play, refused, seqs
 from tests.simulated.nodes.test_backups import saved
@@ -214,17 +212,6 @@ def test_a_document_that_is_wrong_or_locks_its_sender_out_is_refused(document, s
     play(scenario, identity="admin")
 
 
-def test_there_are_no_rules_while_a_member_has_version_2(monkeypatch):
-    monkeypatch.setattr(Replica, "version", 2)
-
-    async def scenario(_cluster, admin):
-        with pytest.raises(Unavailable, match="once all nodes are upgraded"):
-            await admin.access.set(rules(), expected=Revision(1, 0), timeout_s=1.0)
-        assert (await admin.access.get()).document is None
-
-    play(scenario, identity="admin")
-
-
 def test_a_compaction_whose_caller_loses_its_right_leaves_the_context_writable(monkeypatch):
     async def scenario(cluster, admin):
         async def revoke_meanwhile(*_):
@@ -295,21 +282,3 @@ def test_a_committed_write_whose_answer_is_lost_is_not_reported_as_refused(in_st
             assert await seqs(admin.agent("a")) == [1, 2]
 
     play(scenario, identity="admin")
-
-
-@pytest.mark.slow
-def test_the_right_to_send_is_refused_until_all_nodes_know_it(monkeypatch):
-    with_send = rules({"to": ["webhook"], "may": ["send"], "namespace": "demo"})
-
-    async def scenario(_cluster, admin):
-        with monkeypatch.context() as older:
-            older.setattr(Replica, "version", Since.WORKFLOWS - 1)
-            await replace(admin, rules(ANN))
-            with pytest.raises(Unavailable, match="`send` works only once all nodes are upgraded") as error:
-                await replace(admin, with_send)
-            assert error.value.reason is Reason.BEHIND
-            assert (await admin.access.get()).document["grants"] == [ADMIN, ANN]
-        await replace(admin, with_send)
-        assert (await admin.access.get()).document["grants"] == with_send["grants"]
-
-    play(scenario, nodes=1, identity="admin")

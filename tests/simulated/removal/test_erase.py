@@ -13,12 +13,10 @@ from tallystick._cluster.backup import stream_backup
 from tallystick.testing import SimCluster
 from tallystick.v1.payload_pb2 import PutChunksRequest
 from tallystick_node.config.values import ArchiveSetting
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.sim.disk import SimDisk
 from tallystick_node.storage.state import sql_schema
 from tallystick_node.storage.state.database import Database
-from tallystick_node.versions import Since
 from tests.cluster.harness.erase import plant
 from tests.cluster.harness.planted import contains, files_with
 from tests.seeds.restored_backups import restore_all
@@ -244,7 +242,7 @@ def test_archives_of_the_agent_are_listed(tmp_path):
     play(scenario, nodes=1, archives=(ArchiveSetting("cold", tmp_path), ArchiveSetting("far", tmp_path / "unmounted")))
 
 
-def test_refusals_change_nothing(monkeypatch):
+def test_refusals_change_nothing():
     async def scenario(cluster, client):
         agent = client.agent("a")
         await agent.record("note", SECRET)
@@ -257,9 +255,6 @@ def test_refusals_change_nothing(monkeypatch):
         async with cluster.connect() as other, other.agent("a").lease():
             with refused(Reason.STALE_OWNER):
                 await agent.erase()
-        monkeypatch.setattr(Replica, "version", Since.ERASURE - 1)
-        with refused(Reason.BEHIND):
-            await agent.erase(timeout_s=2)
         assert await seqs(agent) == [1]
 
     play(scenario, nodes=1)

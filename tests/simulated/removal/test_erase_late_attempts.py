@@ -9,10 +9,8 @@ from contextlib import closing, contextmanager
 import pytest
 
 from tallystick import Reason, Unavailable, Undecided, ops
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.services.replicated_log import ReplicatedLog
-from tallystick_node.versions import Since
 from tests.cluster.harness.erase import plant
 from tests.simulated.harness.removal import database_path, refused, tables_with
 from tests.simulated.removal.test_erase import SECRET, nodes_with, play
@@ -123,35 +121,6 @@ def test_new_writes_create_the_agent(monkeypatch):
         assert (await client.agent("c").erase()).is_complete
         with closing(sqlite3.connect(database_path(cluster, "a"))) as sql:  # the expired hashes are gone
             assert sql.execute("SELECT count(*) FROM keys WHERE log < 0").fetchall() == [(1,)]
-
-    play(scenario, nodes=1)
-
-
-def test_keys_are_kept_only_once_all_members_read_them(monkeypatch):
-    monkeypatch.setattr(Replica, "version", Since.ERASED_KEYS - 1)
-
-    async def scenario(_, client):
-        await write(client, "a", "k")
-        assert (await client.agent("a").erase()).is_complete
-        assert (await write(client, "a", "k")).seq == 1
-
-    play(scenario, nodes=1)
-
-
-def test_a_node_that_has_not_applied_the_upgrade_catches_up_first(monkeypatch):
-    version, ready = Replica.version, ReplicatedLog.ready
-
-    async def catch_up(log, options):
-        await ready(log, options)
-        monkeypatch.setattr(Replica, "version", version)
-
-    async def scenario(_, client):
-        await write(client, "a", "k")
-        monkeypatch.setattr(Replica, "version", Since.ERASURE)
-        monkeypatch.setattr(ReplicatedLog, "ready", catch_up)
-        await client.agent("a").erase()
-        with refused(Reason.KEY_REUSED):
-            await write(client, "a", "k")
 
     play(scenario, nodes=1)
 

@@ -11,14 +11,13 @@ import random
 
 import pytest
 
-from tallystick import Reason, Unavailable, Undecided, ops
+from tallystick import Unavailable, Undecided, ops
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.storage.state.database import Database
 from tests.seeds.nemesis import Nemesis
 from tests.seeds.restored_backups import restore_all
 from tests.seeds.script import ScriptRunner
-from tests.simulated.harness.removal import checkpoint_names, database_path, names, play, refused, seqs, verify_all
+from tests.simulated.harness.removal import checkpoint_names, database_path, names, play, verify_all
 from tests.simulated.nodes.test_backups import saved
 from tests.unit.storage.state.helpers import rows_digest
 
@@ -170,24 +169,3 @@ def test_a_restored_cluster_recognizes_retries():
     with SimCluster(nodes=3, seed=2) as cluster:
         restore_all(cluster, backup)
         cluster.run(look)
-
-
-async def assert_all_refused(client):
-    agent = client.agent("ann/copy/1")
-    await agent.append(ops.set("/n", 1), checkpoint="c")
-    for call in (
-        agent.delete_checkpoint("c", timeout_s=1.0),
-        agent.compact(timeout_s=1.0),
-        agent.copy_to("other", timeout_s=1.0),
-        client.team("ann/").delete(timeout_s=1.0),
-        move(client, "ann", "key"),
-    ):
-        with refused(Reason.BEHIND):
-            await call
-    assert (await names(client), await checkpoint_names(agent), await seqs(agent)) == ([agent.name], ["c"], [1])
-
-
-@pytest.mark.slow
-def test_nothing_is_written_while_a_member_has_version_2(monkeypatch):
-    monkeypatch.setattr(Replica, "version", 2)
-    play(lambda _, client: assert_all_refused(client))

@@ -13,7 +13,6 @@ from tallystick.runs.identity import call_name, ended_name, run_identity, run_na
 from tallystick.runs.large_results import INLINE_BYTES
 from tallystick.testing import SimCluster
 from tallystick.v1 import step_pb2
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.verify import verify
 
@@ -113,14 +112,11 @@ def test_steps_stay_while_their_run_can_continue_on_a_branch() -> None:
     simulated(scenario)
 
 
-def test_steps_go_with_the_end_of_their_run_once_all_nodes_can_remove_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_steps_go_with_the_end_of_their_run() -> None:
     async def scenario(cluster: SimCluster, client: Client, agent: Agent) -> None:
         await agent.run(work, "a")
         assert "draft" in await retain(client)  # the end is the newest mutation, which stays
         await agent.run(work, "b")
-        with monkeypatch.context() as patched:
-            patched.setattr(Replica, "version", 1)
-            assert (await retain(client, agent)).count("draft") == 2
         assert "draft" not in await retain(client, agent)
 
     simulated(scenario)

@@ -8,8 +8,8 @@ import pytest
 
 from tallystick import Agent
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.replica import Replica
-from tallystick_node.versions import Since
+from tallystick_node.api import steps as step_calls
+from tallystick_node.core.steps import BeginStep
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.nodes.test_backups import saved
 
@@ -89,12 +89,16 @@ def test_a_restored_cluster_gives_the_same_keys() -> None:
         assert cluster.run(begin) == keys
 
 
+def begin_of_first_release(*fields, **named) -> BeginStep:
+    return BeginStep(*fields, **{**named, "has_named_effect": False})
+
+
 def test_steps_from_before_the_upgrade_keep_their_keys_on_branches_too(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
             agent = client.agent("shop")
             with monkeypatch.context() as older:
-                older.setattr(Replica, "version", Since.STEP_CHANGES - 1)
+                older.setattr(step_calls, "BeginStep", begin_of_first_release)
                 began = await agent.steps.begin("pay", idempotency_key="k")
             assert began.step.effect_key == hashlib.sha256(f"{client.namespace}\nshop\n1".encode()).hexdigest()[:32]
             again = await agent.steps.begin("pay", idempotency_key="k")  # the answer was lost during the upgrade

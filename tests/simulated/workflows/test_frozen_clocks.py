@@ -9,10 +9,8 @@ from datetime import UTC, datetime
 import pytest
 
 import tallystick
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.sim.host import UNIX_START_MS
-from tallystick_node.versions import Since
 from tests.seeds.seed import Plan, SeedPassed, run_seed
 from tests.seeds.workflows.frozen_clocks import majority_lag_s
 from tests.simulated.workflows.harness import happened, has_happened, simulated
@@ -97,18 +95,14 @@ async def test_a_delay_or_time_limit_that_a_frozen_leader_has_timed_is_not_short
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [Since.CONFIRMED_TIME, Since.CONFIRMED_TIME - 1])
 @simulated(nodes=3)
-async def test_a_frozen_follower_gets_the_time_with_its_read_once_all_nodes_are_upgraded(
-    cluster, client, monkeypatch, version
-):
+async def test_a_frozen_follower_gets_the_time_with_its_read(cluster, client, monkeypatch):
     def without_heartbeats(runner, peer_id, message):
         if runner._replica.node_id != follower or not message.HasField("append_entries"):
             receive(runner, peer_id, message)
 
     follower, receive = cluster.others(await cluster.wait_for_leader())[0], Runner.receive
-    monkeypatch.setattr(Replica, "version", version)
-    run = await client.agent("a").start(ending, is_endless=False, timeout=TIMER_S)  # Its claim has a new field too.
+    run = await client.agent("a").start(ending, is_endless=False, timeout=TIMER_S)
     async with cluster.connect(nodes=[follower]) as own:
         await freeze(cluster, follower)
         with monkeypatch.context() as patch:
@@ -116,8 +110,7 @@ async def test_a_frozen_follower_gets_the_time_with_its_read_once_all_nodes_are_
             cluster.resume(follower, clock_stood=True)
             asked_ms = UNIX_START_MS + now_s() * 1000
             found = await own.agent("a").get_run(run.id)._store.get("a", run.id, is_brief=True)
-        behind_s = 0 if version >= Since.CONFIRMED_TIME else FROZEN_S
-        assert (asked_ms - found.now_unix_ms) / 1000 == pytest.approx(behind_s, abs=0.01)
+        assert (asked_ms - found.now_unix_ms) / 1000 == pytest.approx(0, abs=0.01)
         async with own.worker(ending):
             await run.result()
 

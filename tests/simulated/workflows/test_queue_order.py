@@ -5,9 +5,7 @@ from __future__ import annotations
 import pytest
 
 import tallystick
-from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
-from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 
 pytestmark = pytest.mark.slow
@@ -19,11 +17,8 @@ async def in_line(agent, wait_s=0):
     await note(agent.name)
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
 @simulated()
-async def test_woken_runs_go_before_a_backlog_once_all_nodes_agree(cluster, client, monkeypatch, is_upgraded):
-    if not is_upgraded:
-        monkeypatch.setattr(Replica, "version", Since.QUEUE_ORDER - 1)
+async def test_woken_runs_go_before_a_backlog(cluster, client):
     woken, backlog = ["q/told", "q/timed"], ["q/1", "q/2", "q/3"]
     async with client.worker(in_line):
         for name, wait_s in (("q/told", 1000), ("q/asleep", 1000), ("other", 15), ("q/timed", 15)):
@@ -33,7 +28,7 @@ async def test_woken_runs_go_before_a_backlog_once_all_nodes_agree(cluster, clie
     await cluster.sleep(1)
     await client.agent("q/told").send("now")
     await cluster.sleep(15)
-    expected = woken + backlog if is_upgraded else backlog + woken
+    expected = woken + backlog
     async with client.worker(in_line, concurrency=1, prefix="q/"):
         await has_happened(expected[-1])
     assert happened == expected

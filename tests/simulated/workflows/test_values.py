@@ -22,8 +22,6 @@ from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.previews import error_line
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.json_input import read_argument
-from tallystick_node.consensus.replica import Replica
-from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import happened, has_status, simulated
 from tests.support.typed_values import BERLIN, NEWER, NOON, Box, Change, Choice, Move, Order, Price, types_of
 
@@ -104,7 +102,7 @@ async def test_objects_come_back_in_every_execution(cluster, client, size):
 
 @pytest.mark.slow
 @simulated()
-async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cluster, client, monkeypatch):
+async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cluster, client):
     async def result(run_id, copies):
         return await (await client.agent("a").start("count_copies", copies, id=run_id)).result()
 
@@ -113,8 +111,6 @@ async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cl
         assert [await result("marked", Input("20")), await result("marked", "20")] == [20, 20]
         with pytest.warns(RuntimeWarning, match="'copies' does not fit"):
             assert await result("unfit", Input("five")) == "five"
-        monkeypatch.setattr(Replica, "version", Since.WORKFLOWS)
-        assert await result("with an older node", Input("20")) == "20"
 
 
 @simulated()

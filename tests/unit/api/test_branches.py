@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-import pytest
-
 from tallystick.v1 import branch_pb2
 from tallystick_node.api.branches import BranchServicer
 from tallystick_node.core.branches import ForkResult, ForkTeam
@@ -13,8 +11,7 @@ from tallystick_node.services.replicated_log import ReadOptions
 from tests.unit.api.servicers import HEADERS, Context
 
 
-@pytest.mark.parametrize(("version", "is_asked"), [(1, False), (2, True)])
-async def test_team_checkpoints_are_used_once_every_node_does(version: int, *, is_asked: bool) -> None:
+async def test_team_checkpoints_are_used_for_a_fork_at_their_revision() -> None:
     asked: list[object] = []
 
     async def submit(command: object, timeout_s: float, expected: type[ForkResult]) -> ForkResult:
@@ -24,10 +21,10 @@ async def test_team_checkpoints_are_used_once_every_node_does(version: int, *, i
     async def ready(read_from: ReadOptions) -> None:
         assert read_from.position == 7
 
-    log = SimpleNamespace(submit=submit, ready=ready, read_or_stop=lambda look: look(), unix_ms=int, version=version)
+    log = SimpleNamespace(submit=submit, ready=ready, read_or_stop=lambda look: look(), unix_ms=int)
     reads = SimpleNamespace(transaction_end=lambda position: position)
     request = branch_pb2.ForkTeamRequest(namespace="demo", prefix="crew/", branch="b")
     request.revision.group, request.revision.position = HEADERS.history.group, 7
     await BranchServicer(log, reads, HEADERS).ForkTeam(request, Context())
     (command,) = asked
-    assert isinstance(command, ForkTeam) and command.from_checkpoint is is_asked
+    assert isinstance(command, ForkTeam) and command.from_checkpoint

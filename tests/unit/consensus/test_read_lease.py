@@ -11,7 +11,7 @@ from tallystick_node.config.settings import ELECTION_TIMEOUT_MIN_S
 from tallystick_node.consensus import members
 from tallystick_node.consensus.limits import READ_LEASE_S, VOTE_PAUSE_S
 from tallystick_node.consensus.tuning import Tuning
-from tallystick_node.versions import Since
+from tallystick_node.versions import NEWEST_VERSION
 from tests.unit.consensus.helpers import TUNING, Group, Member, accepted, append, ask_vote, bodies
 
 FASTEST = Tuning(heartbeat_s=0.01, election_min_s=0.05, election_max_s=0.1)
@@ -25,8 +25,8 @@ def _answer(leader: Member, *peers: str, round_number: int | None = None) -> Non
     leader.settle()
 
 
-def _leader(peers: str = "bc", version: int = Since.READ_LEASE) -> Member:
-    leader = Member(peers, peer_versions=lambda: dict.fromkeys(peers, version))
+def _leader(peers: str = "bc") -> Member:
+    leader = Member(peers, peer_versions=lambda: dict.fromkeys(peers, NEWEST_VERSION))
     leader.lead(peers[:-1])
     _answer(leader, *peers)
     return leader
@@ -86,10 +86,10 @@ def test_a_lease_is_renewed_after_half_of_its_time_and_holds_meanwhile() -> None
         _answer(leader, "c")
 
 
-def test_an_older_version_or_a_follower_has_no_lease() -> None:
-    for member in (_leader(version=Since.READ_LEASE - 1), Member()):
-        assert not member.replica.request_lease()
-        assert not member.replica.may_read_alone
+def test_a_follower_has_no_lease() -> None:
+    member = Member()
+    assert not member.replica.request_lease()
+    assert not member.replica.may_read_alone
 
 
 def test_a_new_leader_has_no_lease_before_an_entry_of_its_term_is_committed() -> None:
@@ -148,7 +148,7 @@ def test_a_lease_ends_when_the_members_change() -> None:
 
 
 def test_a_leader_has_a_lease_again_in_a_term_after_its_transfer() -> None:
-    group = Group(versions=dict.fromkeys("abc", Since.READ_LEASE))
+    group = Group(versions=dict.fromkeys("abc", NEWEST_VERSION))
     first = group.elect()
     first.replica.transfer_leadership()
     group.wait(0.01)

@@ -13,11 +13,11 @@ from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.consensus.version_upgrade import VersionView, raised_members
 from tallystick_node.storage.journal.journal import Journal
-from tallystick_node.versions import NEWEST_VERSION
+from tallystick_node.versions import NEWEST_VERSION, OLDEST_VERSION
 from tests.unit.consensus.helpers import FOLDER, TUNING, Group, Member, RecordingMachine, accepted, voters
 from tests.unit.consensus.test_members import ADD, PROMOTE, REMOVE, change, decide, learner
 
-OLD = FIRST_VERSION
+OLD = OLDEST_VERSION
 
 
 def used(group: Group) -> dict[str, tuple[int, int]]:
@@ -78,9 +78,8 @@ def test_a_cluster_uses_the_version_of_its_oldest_member_and_keeps_its_id_for_ef
 
 
 def test_the_cluster_gets_one_id_for_the_effects_of_steps_and_keeps_it() -> None:
-    group = old_cluster()
+    group = Group("abc", versions=dict.fromkeys("abc", OLD))
     assert {member.replica.effects_id for member in group.members.values()} == {b""}
-    group.versions = dict.fromkeys("abc", NEWEST_VERSION)
     leader = group.elect()
     group.wait(1.0)
     drawn = {member.replica.effects_id for member in group.members.values()}
@@ -164,7 +163,7 @@ def test_the_transport_hears_of_a_version_when_it_is_logged_and_when_it_is_appli
     member.settle()
     for _ in range(2):
         runner._report_members()
-    assert told == [(OLD, OLD), (NEWEST_VERSION, OLD), (NEWEST_VERSION, NEWEST_VERSION)]
+    assert told == [(FIRST_VERSION, FIRST_VERSION), (NEWEST_VERSION, FIRST_VERSION), (NEWEST_VERSION, NEWEST_VERSION)]
 
 
 def test_members_change_beside_it() -> None:
@@ -172,7 +171,7 @@ def test_members_change_beside_it() -> None:
     leader = Member("bc", peer_versions=lambda: dict.fromkeys("bc", NEWEST_VERSION))
     leader.lead()
     assert leader.replica.members.version == NEWEST_VERSION
-    assert leader.replica.version == OLD
+    assert leader.replica.version == FIRST_VERSION
     assert leader.raft.members_index == 0
     group = Group("abc", versions=dict.fromkeys("abc", NEWEST_VERSION))
     leader = group.elect()
@@ -209,7 +208,12 @@ def test_addresses_in_the_settings_count_until_members_change() -> None:
 def known(**changed: object) -> VersionView:
     """Three members, all of which read the newest version."""
     linked = dict.fromkeys("bc", NEWEST_VERSION)
-    values = {"members": voters("abc"), "peer_versions": linked, "informed": frozenset("bc"), "is_settled": True}
+    values = {
+        "members": voters("abc").numbered(OLD, FIRST_GROUP),
+        "peer_versions": linked,
+        "informed": frozenset("bc"),
+        "is_settled": True,
+    }
     return VersionView(**{**values, "is_unused": False, **changed})
 
 
@@ -224,6 +228,9 @@ def known(**changed: object) -> VersionView:
         ({"peer_versions": {"b": NEWEST_VERSION, "c": NEWEST_VERSION + 1}}, (NEWEST_VERSION, FIRST_GROUP)),
         ({"informed": frozenset("b")}, None),
         ({"is_settled": False}, None),
+        ({"members": voters("abc"), "peer_versions": {"b": NEWEST_VERSION}}, (OLD, FIRST_GROUP)),
+        ({"members": voters("abc"), "informed": frozenset("b")}, (OLD, FIRST_GROUP)),
+        ({"members": voters("abc"), "is_settled": False}, None),
         ({"is_unused": True, "peer_versions": {}, "is_settled": False}, (NEWEST_VERSION, FIRST_GROUP)),
         ({"is_unused": True, "peer_versions": {"c": OLD}}, None),
     ],

@@ -2,46 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
 import typing
 from dataclasses import replace
 
-import pytest
-
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core.access import Checked
+from tallystick_node.core.leases import ReleaseLease
 from tallystick_node.core.state_machine import COMMANDS, EVENTS, Event
+from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import required_version
 from tallystick_node.storage.state.events import CHECKPOINT_REMAINS
+from tallystick_node.versions import NEWEST_VERSION, Since
 from tests.unit.encoding.test_recorded_bytes import SAMPLES
-
-VERSIONS = {
-    **dict.fromkeys(["Append", "PutChunks", "PutPayload", "Transact"], (1, 8)),
-    **dict.fromkeys(["SendMessage", "SetSchedule"], (7, 8)),
-    "Checkpoint": (1, 8),
-    "AcquireLease": (1, 2),
-    "ReleaseLease": (1, 2),
-    "BeginStep": (1, 7),
-    "EndStep": (1, 2),
-    "ForkTeam": (1, 2),
-    "ExtendContextSchema": (2, 2),
-    "CompactLog": (1, 3),
-    "DeleteAgents": (3, 8),
-    "DeleteCheckpoints": (3, 3),
-    "CopyAgent": (3, 8),
-    "SetAccess": (3, 3),
-    "EraseAgent": (4, 5),
-    "SuspendRun": (7, 8),
-    "WakeRuns": (8, 8),
-    **dict.fromkeys(["StartRun", "ClaimRuns", "CancelRun", "AddOutput", "RemoveEndedRuns"], (7, 8)),
-    "EndRun": (7, 8),
-    **dict.fromkeys(["RetryRun", "ResumeRuns"], (7, 7)),
-    **dict.fromkeys(["PassOnChanges", "TakeMessage"], (7, 7)),
-    **dict.fromkeys(["AskPermit", "ReleasePermit", "SetAwaitedRuns", "ServeWaiters"], (8, 8)),
-    "DeleteSchedule": (7, 7),
-    "FireSchedule": (7, 8),
-}
-"""The versions that read a command without its optional fields, and with all of them. Others need 1."""
 
 
 def test_each_message_of_the_log_has_a_row():
@@ -58,9 +30,9 @@ def test_each_event_has_a_row_with_a_kind_of_its_own():
     assert len({row.kind for row in EVENTS.values()} - {CHECKPOINT_REMAINS}) == len(EVENTS)
 
 
-@pytest.mark.parametrize("command", SAMPLES, ids=lambda command: type(command).__name__)
-def test_a_command_needs_the_version_of_its_newest_field(command):
-    defaults = {each.name: each.default for each in dataclasses.fields(command)}
-    bare = replace(command, **{name: value for name, value in defaults.items() if value is not dataclasses.MISSING})
-    assert (required_version(bare), required_version(command)) == VERSIONS.get(type(command).__name__, (1, 1))
-    assert required_version(Checked(command, 9)) == required_version(command)
+def test_a_command_needs_the_version_of_its_newest_field(monkeypatch):
+    row = COMMANDS[ReleaseLease]._replace(newer_fields={"is_done": Since(NEWEST_VERSION)})
+    monkeypatch.setitem(COMMANDS, ReleaseLease, row)
+    bare = ReleaseLease(1, Target("n", "a"), 1, "me")
+    full = replace(bare, is_done=True)
+    assert [required_version(each) for each in (bare, full, Checked(full, 9))] == [Since.ALWAYS, *[NEWEST_VERSION] * 2]

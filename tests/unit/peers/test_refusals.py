@@ -43,7 +43,7 @@ class RawLink:
             "tallystick-cluster-id": CLUSTER_ID,
             "tallystick-node-id": "a",
             "tallystick-incarnation": "1",
-            "tallystick-peer-version": "1.0",
+            "tallystick-peer-version": PEER_VERSION,
         }
         said.update({f"tallystick-{key.replace('_', '-')}": value for key, value in changed.items()})
         method: grpc.aio.StreamStreamMultiCallable[bytes, LinkStatus] = channel.stream_stream(
@@ -111,37 +111,47 @@ async def test_who_may_not_dial(changed: dict[str, str], refusal: Refusal, sente
 
 async def test_another_minor_version_is_welcome() -> None:
     async with serving("b") as b, dialled(b) as channel:
-        await RawLink(channel, peer_version="1.9").accepted()
+        await RawLink(channel, peer_version="1.99").accepted()
 
 
 async def test_who_reads_an_older_version_than_the_cluster_uses_is_told_what_to_do() -> None:
     """Also a stream that was there before the version rose."""
-    used = [1]
+    used = [8]
     async with serving("b", version=lambda: used[0]) as b, dialled(b) as channel:
-        older, newer = RawLink(channel, peer_version="1.1"), RawLink(channel, node_id="c", peer_version="1.2")
+        older, newer = RawLink(channel, peer_version="1.8"), RawLink(channel, node_id="c", peer_version="1.9")
         await older.accepted()
         await newer.accepted()
-        assert b.servicer.versions == {"a": 1, "c": 2}
-        used[0] = 2
+        assert b.servicer.versions == {"a": 8, "c": 9}
+        used[0] = 9
         b.servicer.update(("a", "b", "c"))
-        for link in (older, RawLink(channel, peer_version="1.1"), RawLink(channel, peer_version="1.x")):
+        for link in (older, RawLink(channel, peer_version="1.8"), RawLink(channel, peer_version="1.x")):
             code, details, info = await link.refused()
             assert (code, info["refusal"]) == (grpc.StatusCode.FAILED_PRECONDITION, Refusal.OTHER_VERSION)
-            assert "this cluster uses 1.2: install the version of tallystick" in details
-        assert b.servicer.versions == {"c": 2}
+            assert "this cluster uses 1.9: install the version of tallystick" in details
+        assert b.servicer.versions == {"c": 9}
+
+
+async def test_peers_before_version_8_are_refused_while_the_data_has_an_older_version(monkeypatch) -> None:
+    monkeypatch.setattr("tallystick_node.peers.servicer.NEWEST_VERSION", 7)
+    async with serving("b", version=lambda: 1) as b, dialled(b) as channel:
+        _, _, info = await RawLink(channel, peer_version="1.7").refused()
+        assert info["refusal"] == Refusal.OTHER_VERSION
+        with watched_log() as log:
+            async with linked(local("a"), {"b": b.endpoint}, Recorder(), version=lambda: 1):
+                assert "1.7" in str((await log.until("cannot connect to a peer"))["why"])
 
 
 async def test_nothing_is_sent_to_a_peer_that_reads_an_older_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick_node.peers.servicer.NEWEST_VERSION", 0)  # the released one names none
-    used, recorder = [1], Recorder()
+    monkeypatch.setattr("tallystick_node.peers.servicer.NEWEST_VERSION", 8)
+    used, recorder = [8], Recorder()
     async with serving("b") as b, linked(local("a"), {"b": b.endpoint}, recorder, version=lambda: used[0]) as links:
         await recorder.up("b")
         with watched_log() as log:
-            used[0] = 2
+            used[0] = 9
             links.update({"b": b.endpoint})
             await recorder.down("b")
             why = (await log.until("cannot connect to a peer"))["why"]
-        assert "Node b supports peer version 1.1, but this cluster uses 1.2" in str(why)
+        assert "Node b supports peer version 1.8, but this cluster uses 1.9" in str(why)
         links.send("b", numbered(7))
         assert b.recorder.received == {}
 
@@ -201,7 +211,7 @@ async def test_frames_that_a_superseded_stream_still_brings_are_ignored() -> Non
         assert isinstance(newer, Stream)
         yield Frame(messages=[numbered(2)]).SerializeToString()
 
-    recorder, caller = Recorder(), PeerIdentity(CLUSTER_ID, "a", 1, "1.0")
+    recorder, caller = Recorder(), PeerIdentity(CLUSTER_ID, "a", 1, PEER_VERSION)
     servicer = PeerServicer(local("b"), ("a", "b"), recorder, require_certificate=False)
     older = servicer._admit(caller)
     assert isinstance(older, Stream)

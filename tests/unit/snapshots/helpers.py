@@ -131,7 +131,7 @@ async def asking(endpoint: str, node_id: str = "a") -> AsyncIterator[grpc.aio.Un
         method: grpc.aio.UnaryStreamMultiCallable[SnapshotRequest, bytes] = channel.unary_stream(
             f"/{PEER_SERVICE}/{FETCH_METHOD}", SnapshotRequest.SerializeToString, None
         )
-        said = {"cluster-id": "cluster-1", "node-id": node_id, "incarnation": "1", "peer-version": "1.1"}
+        said = {"cluster-id": "cluster-1", "node-id": node_id, "incarnation": "1", "peer-version": "1.8"}
         call = method(SnapshotRequest(), metadata=tuple((f"tallystick-{key}", value) for key, value in said.items()))
         try:
             yield call

@@ -242,9 +242,7 @@ class Merge(_message.Message):
     WEB_WRITERS_FIELD_NUMBER: _builtins.int
     SCHEMA_FIELD_NUMBER: _builtins.int
     NOW_UNIX_MS_FIELD_NUMBER: _builtins.int
-    CARRY_OVER_FIELD_NUMBER: _builtins.int
-    TAKES_SUBDOCUMENTS_FIELD_NUMBER: _builtins.int
-    EXACTLY_FROM_EPOCH_FIELD_NUMBER: _builtins.int
+    FROM_EPOCH_FIELD_NUMBER: _builtins.int
     origin: Global___Origin.ValueType
     update: _builtins.bytes
     staged: _builtins.int
@@ -252,11 +250,7 @@ class Merge(_message.Message):
     schema: _builtins.bytes
     """the context's schema; violations are flagged"""
     now_unix_ms: _builtins.int
-    carry_over: _builtins.bool
-    """the update belongs to the generation before `id.epoch`"""
-    takes_subdocuments: _builtins.bool
-    """all nodes accept them"""
-    exactly_from_epoch: _builtins.int
+    from_epoch: _builtins.int
     """If set, the update belongs to this earlier generation, and is converted only if every node gets the same result."""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
@@ -284,13 +278,11 @@ class Merge(_message.Message):
         web_writers: _abc.Iterable[_builtins.int] | None = ...,
         schema: _builtins.bytes = ...,
         now_unix_ms: _builtins.int = ...,
-        carry_over: _builtins.bool = ...,
-        takes_subdocuments: _builtins.bool = ...,
-        exactly_from_epoch: _builtins.int = ...,
+        from_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["edit", b"edit", "from", b"from", "id", b"id", "staged", b"staged", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["carry_over", b"carry_over", "edit", b"edit", "edits", b"edits", "exactly_from_epoch", b"exactly_from_epoch", "from", b"from", "id", b"id", "now_unix_ms", b"now_unix_ms", "origin", b"origin", "schema", b"schema", "staged", b"staged", "takes_subdocuments", b"takes_subdocuments", "update", b"update", "web_writers", b"web_writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["edit", b"edit", "edits", b"edits", "from", b"from", "from_epoch", b"from_epoch", "id", b"id", "now_unix_ms", b"now_unix_ms", "origin", b"origin", "schema", b"schema", "staged", b"staged", "update", b"update", "web_writers", b"web_writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_from: _TypeAlias = _typing.Literal["update", "staged"]  # noqa: Y015
     _WhichOneofArgType_from: _TypeAlias = _typing.Literal["from", b"from"]  # noqa: Y015
@@ -332,7 +324,7 @@ class Merged(_message.Message):
     is_preparation: _builtins.bool
     """ORIGIN_WEB: an edit of the node was merged instead; send the update again"""
     is_unconverted: _builtins.bool
-    """with `exactly_from_epoch`: the update was not merged"""
+    """with `from_epoch`: the update was not merged"""
     @_builtins.property
     def edit(self) -> _context_pb2.Edit:
         """as stored"""
@@ -655,7 +647,6 @@ class Restore(_message.Message):
     EDIT_FIELD_NUMBER: _builtins.int
     NOW_UNIX_MS_FIELD_NUMBER: _builtins.int
     SCHEMA_FIELD_NUMBER: _builtins.int
-    DRAWS_WRITER_FIELD_NUMBER: _builtins.int
     ONLY_LOOKS_UP_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
     """a named version: the whole document as an update"""
@@ -664,8 +655,6 @@ class Restore(_message.Message):
     now_unix_ms: _builtins.int
     schema: _builtins.bytes
     """the context's schema; violations are flagged"""
-    draws_writer: _builtins.bool
-    """write under a random id chosen by the worker"""
     only_looks_up: _builtins.bool
     """change nothing: `merged` is set if this restore was made before"""
     @_builtins.property
@@ -684,12 +673,11 @@ class Restore(_message.Message):
         edit: _context_pb2.Edit | None = ...,
         now_unix_ms: _builtins.int = ...,
         schema: _builtins.bytes = ...,
-        draws_writer: _builtins.bool = ...,
         only_looks_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "edit", b"edit", "id", b"id", "to", b"to"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "draws_writer", b"draws_writer", "edit", b"edit", "id", b"id", "now_unix_ms", b"now_unix_ms", "only_looks_up", b"only_looks_up", "schema", b"schema", "to", b"to", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "edit", b"edit", "id", b"id", "now_unix_ms", b"now_unix_ms", "only_looks_up", b"only_looks_up", "schema", b"schema", "to", b"to", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_to: _TypeAlias = _typing.Literal["at", "content"]  # noqa: Y015
     _WhichOneofArgType_to: _TypeAlias = _typing.Literal["to", b"to"]  # noqa: Y015
@@ -765,13 +753,7 @@ class Rebuild(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
-    MAY_RENUMBER_FIELD_NUMBER: _builtins.int
-    IS_EXACT_FIELD_NUMBER: _builtins.int
     RECEIPTS_FIELD_NUMBER: _builtins.int
-    may_renumber: _builtins.bool
-    """every node can convert late updates for a base that is made by renumbering"""
-    is_exact: _builtins.bool
-    """every node keeps aside what it cannot convert exactly, if the base says so"""
     receipts: _builtins.str
     """stored in the base, to recognize repeated compactions; empty: keep the stored ones"""
     @_builtins.property
@@ -780,13 +762,11 @@ class Rebuild(_message.Message):
         self,
         *,
         id: _peer_pb2.ContextId | None = ...,
-        may_renumber: _builtins.bool = ...,
-        is_exact: _builtins.bool = ...,
         receipts: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_exact", b"is_exact", "may_renumber", b"may_renumber", "receipts", b"receipts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "receipts", b"receipts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -801,13 +781,10 @@ class StartEpoch(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
     NOW_UNIX_MS_FIELD_NUMBER: _builtins.int
-    WRITER_FIELD_NUMBER: _builtins.int
     SCHEMA_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     base: _builtins.bytes
     now_unix_ms: _builtins.int
-    writer: _builtins.int
-    """an unused writer id for the edits carried over"""
     schema: _builtins.bytes
     """the context's schema; violations by those edits are flagged"""
     node_id: _builtins.str
@@ -821,13 +798,12 @@ class StartEpoch(_message.Message):
         id: _peer_pb2.ContextId | None = ...,
         base: _builtins.bytes = ...,
         now_unix_ms: _builtins.int = ...,
-        writer: _builtins.int = ...,
         schema: _builtins.bytes = ...,
         node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "id", b"id", "node_id", b"node_id", "now_unix_ms", b"now_unix_ms", "schema", b"schema", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "id", b"id", "node_id", b"node_id", "now_unix_ms", b"now_unix_ms", "schema", b"schema"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,8 +8,7 @@ it became read-only.
 - A node that had updates beyond the seal converts them itself, as if their authors had sent them now. They are not
   duplicated if other nodes had them too, or if clients send them again.
 - It cannot do that for updates that depend on late edits of others or contain edits of several authors, nor for any if
-  it lacked updates of the seal. It keeps those aside (`kept_aside.py`). If the base is not exact, they are replayed
-  under a new writer id instead, and appear twice if another node had them too.
+  it lacked updates of the seal. It keeps those aside (`kept_aside.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.document_cache import DocumentCache, LoadedDocument
 from tallystick_node.contexts.documents.late_updates import LateUpdates
 from tallystick_node.contexts.documents.merge import UpdateMerger
-from tallystick_node.contexts.documents.replay import replay
 from tallystick_node.contexts.documents.seal import (
     Sealed,
     SplitDocument,
@@ -53,12 +51,10 @@ class Epochs:
         self._merger = merger
         self._late = late
 
-    def rebuild(self, document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str = "") -> bytes:
+    def rebuild(self, document: ContextId, *, receipts: str = "") -> bytes:
         """Return the content as one new update of writer 1.
 
         Args:
-            may_renumber: every node converts late updates by `Renumbering` if the base says so.
-            is_exact: every node keeps aside what it cannot convert exactly if the base says so.
             receipts: a text to store in the base, in place of that of the previous one.
 
         Raises:
@@ -68,8 +64,8 @@ class Epochs:
         """
         loaded = self._cache.open(document)
         check_readable(loaded.crdt)
-        made, digest = (_renumber(loaded.crdt) if may_renumber else None) or _copy(loaded.crdt)
-        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest, is_exact=is_exact, receipts=receipts)
+        made, digest = _renumber(loaded.crdt) or _copy(loaded.crdt)
+        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest, receipts=receipts)
         base = made.encode()
         made.close()
         return base
@@ -101,14 +97,13 @@ class Epochs:
     def _move(self, before: LoadedDocument, start: worker_pb2.StartEpoch) -> worker_pb2.Done:
         """Replace a document by the base of a later epoch, and convert or keep aside what the base lacks."""
         document, ended, sealed = ContextId.of(start.id), before.id.epoch, sealed_of(start.base)
-        is_exact = sealed.deletes_digest is not None
         # A base records the seal of the epoch right before it; for older epochs it is unknown what lies beyond.
         is_next = ended == document.epoch - 1
         beyond = SplitDocument(b"", b"", (), is_start_beyond=True)
         if is_next:
             beyond = split_at_seal(self._database, before, sealed, start.node_id)
-        aside = kept_aside.describe_own(self._database, before, start.node_id) if is_exact and not is_next else []
-        if is_exact and beyond.is_start_beyond and (state := kept_aside.history_start(self._database, before)):
+        aside = kept_aside.describe_own(self._database, before, start.node_id) if not is_next else []
+        if beyond.is_start_beyond and (state := kept_aside.history_start(self._database, before)):
             aside = [*kept_aside.describe_differences(start.base, state), *aside]
         self._cache.delete(document.guid)
         loaded = self._cache.create(document, before.row.number)
@@ -116,10 +111,10 @@ class Epochs:
         edit = context_pb2.Edit(writer=BASE_WRITER)
         self._merger.merge(loaded, start.base, UpdateSender.SEED, edit, start.now_unix_ms)
         done = worker_pb2.Done(changed=True)
-        if is_exact:
+        if sealed.deletes_digest is not None:
             self._store_seal(document, sealed, beyond.old_state)
         if beyond.later:
-            merged, left = self._carry_own(start, beyond, is_exact=is_exact)
+            merged, left = self._carry_own(start, beyond)
             done.merged.CopyFrom(merged)
             aside += kept_aside.describe(beyond.state, beyond.later, left) if left else ()
         for late in aside:
@@ -148,9 +143,7 @@ class Epochs:
             self._cache.delete(guid)
             return None
 
-    def _carry_own(
-        self, start: worker_pb2.StartEpoch, beyond: SplitDocument, *, is_exact: bool
-    ) -> tuple[worker_pb2.Merged, list[int]]:
+    def _carry_own(self, start: worker_pb2.StartEpoch, beyond: SplitDocument) -> tuple[worker_pb2.Merged, list[int]]:
         """Convert this node's updates beyond the seal.
 
         Returns:
@@ -158,56 +151,28 @@ class Epochs:
             of the updates that were not converted.
         """
         found: list[worker_pb2.Merged] = []
-        old_updates, made_updates, left = [beyond.state], [start.base], list[int]()
+        left: list[int] = []
         for index, late in enumerate(beyond.later):
-            carried = self._carry_late(late, start, is_exact=is_exact) if beyond.old_state else None
+            carried = self._carry_late(late, start) if beyond.old_state else None
             if carried is None:
                 left.append(index)
-                continue
-            old_updates.append(late.update)
-            if carried.is_novel:
-                made_updates.append(carried.update)
+            elif carried.is_novel:
                 found.append(carried)
-        if left and not is_exact:
-            remaining, left = [beyond.later[index].update for index in left], []
-            found.append(self._carry_remaining(start, old_updates, made_updates, remaining))
-        novel = [merged for merged in found if merged.is_novel]
-        if len(novel) > 1:
-            novel[-1].update = b""
-        return novel[-1] if novel else worker_pb2.Merged(), left
+        if len(found) > 1:
+            found[-1].update = b""
+        return found[-1] if found else worker_pb2.Merged(), left
 
-    def _carry_late(
-        self, late: UpdateAfterSeal, start: worker_pb2.StartEpoch, *, is_exact: bool
-    ) -> worker_pb2.Merged | None:
+    def _carry_late(self, late: UpdateAfterSeal, start: worker_pb2.StartEpoch) -> worker_pb2.Merged | None:
         """Convert an update as if its author sent it now; None if it needs others' edits or cannot be converted."""
         if late.edit is None or not late.edit.writer:
             return None
         loaded = self._cache.open(ContextId.of(start.id))
         rest = (late.edit, start.now_unix_ms, start.schema)
         try:
-            if is_exact:
-                carried = self._late.merge_exactly(loaded, late.update, start.id.epoch - 1, *rest, may_clash=True)
-            else:
-                carried = self._late.merge(loaded, late.update, *rest, may_clash=True)
+            carried = self._late.merge(loaded, late.update, start.id.epoch - 1, *rest, may_clash=True)
         except TallystickError:
             return None
-        return None if carried.lacks_state_vector or carried.is_unconverted else carried
-
-    def _carry_remaining(
-        self, start: worker_pb2.StartEpoch, old_updates: list[bytes], made_updates: list[bytes], left: list[bytes]
-    ) -> worker_pb2.Merged:
-        """Convert the remaining updates together, under a new writer id."""
-        old, mirror = Crdt(), Crdt(start.writer)
-        old.apply_all(old_updates)
-        mirror.apply_all(made_updates)
-        update = replay(old, mirror, left)
-        edit = context_pb2.Edit(writer=start.writer, cause="carried over", time_unix_ms=start.now_unix_ms)
-        merged = self._merger.merge(
-            self._cache.open(ContextId.of(start.id)), update, UpdateSender.CLIENT, edit, start.now_unix_ms,
-            schema=start.schema, may_clash=True,
-        )  # fmt: skip
-        merged.update = update
-        return merged
+        return None if carried.is_unconverted else carried
 
 
 def _renumber(source: Crdt) -> tuple[Crdt, bytes] | None:

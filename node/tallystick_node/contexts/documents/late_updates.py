@@ -1,104 +1,46 @@
 """Converts updates that arrive late from the previous epoch, and merges them into the current one.
 
 A client may send an edit to several nodes, and each converts it. So all of them must make the same ids from it, with
-the same content. The base of an epoch says which of two methods they use:
+the same content. `Renumbering` does that however the edits were grouped into updates. It depends on the writer's
+earlier updates, which are therefore stored.
 
-- `Renumbering` gives the same result however the edits were grouped into updates.
-- `replay` gives the same result only for the same updates. It serves epochs that were started while a node had a peer
-  version below 6, or from a document that was too large to renumber.
-
-Both depend on the writer's earlier updates, which are therefore stored.
-
-`merge_exactly` uses only `Renumbering`, and only for updates that depend on nothing but the seal and their writer's
-earlier ones. It leaves all others to their author, unless the seal contains them already. `merge` serves older clients.
+An update is converted only if the base was made by `Renumbering`, and if it depends on nothing but the seal and its
+writer's earlier updates. All others are left to their author, unless the seal contains them already.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from tallystick.errors import Compacted, Invalid, QuotaExceeded, Reason, Unavailable
+from tallystick.errors import Compacted
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
-from tallystick_node.contexts.documents.crdt import Crdt, CrdtError
 from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.document_cache import DocumentCache, LoadedDocument
 from tallystick_node.contexts.documents.merge import UpdateMerger
-from tallystick_node.contexts.documents.replay import replay
 from tallystick_node.contexts.documents.seal import Sealed, sealed_of
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import CARRIED_UPDATES, CONVERTER_IDLE_S, RUN_CAUSE
 from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.contexts.updates.decode import decode
-from tallystick_node.contexts.updates.delete_sets import Deletes
 from tallystick_node.contexts.updates.renumbering import Renumbering
-from tallystick_node.contexts.updates.validation import UpdateSender, ValidatedUpdate, validate_update
+from tallystick_node.contexts.updates.validation import UpdateSender, validate_update
 
 _NO_UPDATE: Final = b"\x00\x00"
 
 
-class _Converted(NamedTuple):
-    """An update in the current epoch. `is_needed`: the conversion of the writer's next updates depends on it."""
-
-    update: bytes
-    is_needed: bool
-
-
-class _Renumbered:
-    """Converts by `Renumbering`, for any number of writers."""
-
-    def __init__(self, renumbering: Renumbering) -> None:
-        self._renumbering = renumbering
-
-    def load(self, writer: int, carried: Iterable[tuple[bytes, bytes]]) -> None:
-        for update, _ in carried:
-            self._renumbering.convert(update, decode(update, with_structs=True), writer)
-
-    def known(self, writer: int) -> tuple[dict[int, int], Deletes | None]:
-        return self._renumbering.vector_for(writer), None  # converting a deletion again does no harm
-
-    def convert(self, writer: int, update: bytes, admitted: ValidatedUpdate) -> _Converted:
-        return _Converted(self._renumbering.convert(update, admitted.update, writer), bool(admitted.written))
-
-
-class _Replayed:
-    """Converts by `replay`, in one writer's copies of the old epoch and of this one."""
-
-    def __init__(self, old_state: bytes, base: bytes, writer: int) -> None:
-        self._old, self._mirror = Crdt(), Crdt(writer)
-        self._old.apply_all((old_state,))
-        self._mirror.apply_all((base,))
-
-    def load(self, _writer: int, carried: Iterable[tuple[bytes, bytes]]) -> None:
-        for old_update, new_update in carried:
-            self._old.apply_all((old_update,))
-            self._mirror.apply_all((new_update,))
-
-    def known(self, _writer: int) -> tuple[dict[int, int], Deletes | None]:
-        return self._old.vector(), self._old.deletes()
-
-    def convert(self, _writer: int, update: bytes, admitted: ValidatedUpdate) -> _Converted:
-        if not admitted.is_novel:
-            return _Converted(_NO_UPDATE, is_needed=False)
-        try:
-            return _Converted(replay(self._old, self._mirror, (update,)), is_needed=True)
-        except CrdtError as error:
-            raise Invalid(f"pycrdt refuses the update: {error}", reason=Reason.MALFORMED_UPDATE) from error
-
-
 class _Converter(NamedTuple):
-    """The method of one epoch.
+    """The conversion of one epoch.
 
     Attributes:
         row: id and `life` of the document.
-        turns: by writer, the number of its stored updates that the method has seen.
+        turns: by writer, the number of its stored updates that `renumbering` has seen.
     """
 
     row: tuple[ContextId, int]
-    method: _Renumbered | _Replayed
+    renumbering: Renumbering
     turns: dict[int, int]
 
 
@@ -122,7 +64,7 @@ class LateUpdates:
         if (self._last or self._last_seal) and self._clock() - self._used_s > CONVERTER_IDLE_S:
             self._last = self._last_seal = None
 
-    def merge_exactly(
+    def merge(
         self,
         loaded: LoadedDocument,
         update: bytes,
@@ -142,29 +84,26 @@ class LateUpdates:
         is_of_run = edit.cause == RUN_CAUSE
         if is_sealed := self._is_sealed(loaded, update, epoch, is_atomic=is_of_run):
             return self._merger.merge(loaded, _NO_UPDATE, UpdateSender.CLIENT, edit, now_unix_ms)
+        unconverted, writer = worker_pb2.Merged(number=loaded.row.number, is_unconverted=True), edit.writer
         if is_of_run:  # The run makes its edit again, so no node may convert this one.
             if is_sealed is None:
                 raise Compacted(f"this node doesn't know what epoch {epoch} of the context ended with")
-            return worker_pb2.Merged(number=loaded.row.number, is_unconverted=True)
-        if epoch == loaded.id.epoch - 1 and self._can_renumber(loaded, edit.writer):
-            merged = self.merge(loaded, update, edit, now_unix_ms, schema, may_clash=may_clash)
-            if not merged.lacks_state_vector:
-                return merged
-        return worker_pb2.Merged(number=loaded.row.number, is_unconverted=True)
-
-    def _can_renumber(self, loaded: LoadedDocument, writer: int) -> bool:
-        row = (loaded.id, loaded.row.life)
-        if self._unable == row or self._database.turns(loaded.row.life, writer) >= CARRIED_UPDATES:
-            return False
-        if self._last is not None and self._last.row == row:
-            return isinstance(self._last.method, _Renumbered)
-        old_state, base = self._database.epoch(loaded.row.life) or (b"", b"")
-        if old_state and sealed_of(base).renumbering is not None:
-            with contextlib.suppress(Unavailable):
-                self._last = self._converter(loaded, writer)
-                return True
-        self._unable = row
-        return False
+            return unconverted
+        converter = self._converter(loaded, writer) if epoch == loaded.id.epoch - 1 else None
+        if converter is None or (converted := self._convert(converter, update, writer)) is None:
+            return unconverted
+        made, is_needed = converted
+        merged = self._merger.merge(
+            loaded, made, UpdateSender.CLIENT, edit, now_unix_ms, schema=schema, may_clash=may_clash
+        )
+        if merged.is_novel:
+            merged.update = merged.update or made
+        if is_needed:
+            converter.turns[writer] += 1
+            self._cache.mark_changed(loaded)
+            self._database.carry(loaded.row.life, writer, converter.turns[writer], update, made)
+        self._last = converter
+        return merged
 
     def _is_sealed(self, loaded: LoadedDocument, update: bytes, epoch: int, *, is_atomic: bool) -> bool | None:
         """Return whether an epoch had all of an update when it ended, or None if this node doesn't know.
@@ -193,77 +132,52 @@ class LateUpdates:
         started = self._database.epoch(loaded.row.life) if epoch == loaded.id.epoch - 1 else None
         return None if started is None else sealed_of(started[1])
 
-    def merge(
-        self,
-        loaded: LoadedDocument,
-        update: bytes,
-        edit: context_pb2.Edit,
-        now_unix_ms: int,
-        schema: bytes = b"",
-        *,
-        may_clash: bool = False,
-    ) -> worker_pb2.Merged:
-        """Convert an update that a writer made in the previous epoch, and merge the result into this one.
+    def _convert(self, converter: _Converter, update: bytes, writer: int) -> tuple[bytes, bool] | None:
+        """Return an update in the current epoch, and whether the writer's next ones depend on it.
 
-        Raises:
-            Unavailable: BEHIND, this node does not have the state at the seal.
-            Conflict: EPOCH_CONFLICT, the update changes XML, which cannot be replayed.
-            Invalid, QuotaExceeded: as `UpdateMerger.merge`.
+        Returns None if it builds on other edits than those of the seal and of its writer.
         """
-        writer = edit.writer
-        self._last = converter = self._converter(loaded, writer)
-        self._used_s = self._clock()
-        known, known_deletes = converter.method.known(writer)
         admitted = validate_update(
             update,
-            known,
+            converter.renumbering.vector_for(writer),
             origin=UpdateSender.CLIENT,
             writer=writer,
-            known_deletes=known_deletes,
             with_structs=True,
             takes_subdocuments=False,
         )
         if admitted.lacks:
-            return worker_pb2.Merged(number=loaded.row.number, lacks_state_vector=state_vectors.encode(known))
-        if converter.turns[writer] >= CARRIED_UPDATES:
-            raise QuotaExceeded(
-                f"at most {CARRIED_UPDATES} updates of a writer can be converted to a new epoch",
-                reason=Reason.CONTEXT_QUOTA,
-            )
+            return None
         self._last = None  # if the result is refused, the converter has seen an update that is not stored
-        made = converter.method.convert(writer, update, admitted)
-        merged = self._merger.merge(
-            loaded, made.update, UpdateSender.CLIENT, edit, now_unix_ms, schema=schema, may_clash=may_clash
-        )
-        if merged.is_novel:
-            merged.update = merged.update or made.update
-        if made.is_needed:
-            converter.turns[writer] += 1
-            self._cache.mark_changed(loaded)
-            self._database.carry(loaded.row.life, writer, converter.turns[writer], update, made.update)
-        self._last = converter
-        return merged
+        return converter.renumbering.convert(update, admitted.update, writer), bool(admitted.written)
 
-    def _converter(self, loaded: LoadedDocument, writer: int) -> _Converter:
-        """Return a converter that has seen exactly the stored updates of a writer: a batch may be rolled back."""
+    def _converter(self, loaded: LoadedDocument, writer: int) -> _Converter | None:
+        """Return a converter that has seen exactly the stored updates of a writer: a batch may be rolled back.
+
+        Returns None if this node can't convert the writer's next update.
+        """
         life = loaded.row.life
-        turns = self._database.turns(life, writer)
-        last = self._last if self._last is not None and self._last.row == (loaded.id, life) else None
+        row, turns = (loaded.id, life), self._database.turns(life, writer)
+        if self._unable == row or turns >= CARRIED_UPDATES:
+            return None
+        last = self._last if self._last is not None and self._last.row == row else None
         if last is not None and last.turns.get(writer) == turns:
             return last
         self._last = None
-        if last is None or writer in last.turns or isinstance(last.method, _Replayed):
-            last = _Converter((loaded.id, life), self._method(life, writer), {})
-        last.method.load(writer, self._database.carried(life, writer))
+        if last is None or writer in last.turns:
+            if (renumbering := self._renumbering(life)) is None:
+                self._unable = row
+                return None
+            last = _Converter(row, renumbering, {})
+        for update, _ in self._database.carried(life, writer):
+            last.renumbering.convert(update, decode(update, with_structs=True), writer)
         last.turns[writer] = turns
+        self._last = last
         return last
 
-    def _method(self, life: int, writer: int) -> _Renumbered | _Replayed:
+    def _renumbering(self, life: int) -> Renumbering | None:
+        """Return what the base was made with; None if it is a copy, or if this node lacks the content at the seal."""
         old_state, base = self._database.epoch(life) or (b"", b"")
-        if old_state:
-            digest = sealed_of(base).renumbering
-            if digest is None:
-                return _Replayed(old_state, base, writer)
-            if (renumbering := Renumbering(old_state)).digest == digest:
-                return _Renumbered(renumbering)
-        raise Unavailable("this node does not have the content that the epoch started with", reason=Reason.BEHIND)
+        if not old_state or (digest := sealed_of(base).renumbering) is None:
+            return None
+        renumbering = Renumbering(old_state)
+        return renumbering if renumbering.digest == digest else None

@@ -76,7 +76,6 @@ class UpdateMerger:
         web_writers: Sequence[int] = (),
         schema: bytes = b"",
         may_clash: bool = False,
-        takes_subdocuments: bool = True,
     ) -> worker_pb2.Merged:
         """Merge an update into a document.
 
@@ -85,7 +84,6 @@ class UpdateMerger:
             edits: the edits in a diff from a peer, with their authors.
             schema: of the context; edits that violate it are flagged.
             may_clash: skip `Schemas.check`, for content that was accepted before.
-            takes_subdocuments: as in `validate_update`.
 
         Raises:
             Invalid, QuotaExceeded: as `validate_update`, `check_positions` and `Schemas.check`; CONTEXT_QUOTA;
@@ -102,7 +100,7 @@ class UpdateMerger:
         )
         admitted = validate_update(
             update, known, origin=origin, writer=edit.writer, web_writers=web_writers, bounds=_BOUNDS[origin],
-            with_structs=has_structs, takes_subdocuments=takes_subdocuments or origin not in _BOUND,
+            with_structs=has_structs,
         )  # fmt: skip
         if origin is UpdateSender.WEB and (prepared := self._prepare(loaded, admitted, edit, now_unix_ms)) is not None:
             return prepared

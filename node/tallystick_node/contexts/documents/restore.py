@@ -4,7 +4,7 @@
   merge with them.
 - Marks in the reserved root name the last restores, by the writer ids that the clients sent: a repeated request
   changes nothing. The edit has a writer id of its own, since another node that gets the repeated request before the
-  edit would write other content under the same id. Until all nodes accept drawn ids, it has the client's.
+  edit would write other content under the same id.
 - Entries of the reserved root, which declare the kinds of roots, are never removed: other clients may use them. The
   entry `restored` changes, which makes replicas forget what they could undo.
 - Counters, sets and registers have keys for each writer. Their values are restored, not these keys: an addition that is
@@ -29,10 +29,8 @@ from tallystick.contexts.views.kinds import (
     register_values,
     set_texts,
 )
-from tallystick.errors import Conflict, Reason
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
-from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.content_edits import apply_diff, empty, fill, own_value
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt
 from tallystick_node.contexts.documents.database import DocumentDatabase
@@ -73,25 +71,19 @@ class Restorer:
 
         Raises:
             NotFound, Compacted: as `DocumentReader.at`.
-            Conflict: WRITER_IN_USE, the writer id has other edits.
             Invalid: INVALID_VALUE, a list cannot be read; TOO_LARGE, the changes exceed the size of one edit.
             QuotaExceeded, Unavailable: as `UpdateMerger.merge`.
         """
         loaded = self._cache.open(ContextId.of(restore.id))
         edit = restore.edit
-        if restore.draws_writer:
-            marks = roots_of(loaded.crdt).get(RESERVED_ROOT)
-            changed = str(restore.writer) in _requests(marks)
-            if changed or str(restore.writer) in _requests(marks, (_UNCHANGED,)):
-                merged = worker_pb2.Merged(number=loaded.row.number, state_vector=loaded.crdt.state_vector())
-                return worker_pb2.Done(changed=changed, merged=merged)
-            if restore.only_looks_up:
-                return worker_pb2.Done()
-            edit.writer = self._draw_writer(loaded)
-        else:
-            edit.writer = restore.writer
-            if restore.writer in loaded.vector:
-                return self._done_before(loaded, restore)
+        marks = roots_of(loaded.crdt).get(RESERVED_ROOT)
+        changed = str(restore.writer) in _requests(marks)
+        if changed or str(restore.writer) in _requests(marks, (_UNCHANGED,)):
+            merged = worker_pb2.Merged(number=loaded.row.number, state_vector=loaded.crdt.state_vector())
+            return worker_pb2.Done(changed=changed, merged=merged)
+        if restore.only_looks_up:
+            return worker_pb2.Done()
+        edit.writer = self._draw_writer(loaded)
         if restore.WhichOneof("to") == "content":
             wanted = content_of(restore.content)
         else:
@@ -124,24 +116,6 @@ class Restorer:
             copy.close()
             wanted.close()
 
-    def _done_before(self, loaded: LoadedDocument, restore: worker_pb2.Restore) -> worker_pb2.Done:
-        row, edit = loaded.row, restore.edit
-        for entry in self._database.entries(
-            row.life, row.base_number, row.number, actor=edit.actor, limit=own.EDITS_LOOKED_AT, newest_first=True
-        ):
-            known = entry.to_edit()
-            if known.writer == restore.writer:
-                is_all = known.clock == 0 and known.end_clock == loaded.vector[restore.writer]
-                if not is_all or known.cause != edit.cause:
-                    break
-                merged = worker_pb2.Merged(number=row.number, state_vector=loaded.crdt.state_vector(), edit=known)
-                return worker_pb2.Done(changed=True, merged=merged)
-        raise Conflict(
-            f"writer id {restore.writer} was already used in this context",
-            reason=Reason.WRITER_IN_USE,
-            metadata={"writer": str(restore.writer)},
-        )
-
 
 def _restore_roots(copy: Crdt, wanted: Crdt, restore: worker_pb2.Restore) -> bool:
     request = str(restore.writer)
@@ -156,7 +130,7 @@ def _restore_roots(copy: Crdt, wanted: Crdt, restore: worker_pb2.Restore) -> boo
         if earlier := _requests(marks)[: KEPT_REQUESTS - 1]:
             marks[_RESTORED_BEFORE] = " ".join(earlier)
         marks[RESTORED] = request
-    elif restore.draws_writer:  # Its answer may be lost, and the repetition must not undo later edits.
+    else:  # Its answer may be lost, and the repetition must not undo later edits.
         marks = copy.doc.get(RESERVED_ROOT, type=Map)
         marks[_UNCHANGED] = " ".join([request, *_requests(marks, (_UNCHANGED,))][:KEPT_REQUESTS])
     return bool(changes)

@@ -2,9 +2,9 @@
 
 - The seal is stored in the reserved root: a state vector and the deletions. Deletions larger than
   `SEALED_DELETES_BYTES` are omitted.
-- From peer version 7 on, a base is *exact*: it also has a digest of the deletions, and every node keeps aside what it
-  cannot convert exactly. Without it, deletions beyond a seal that omits them are lost.
-- A base that was made by `Renumbering` records its digest too. All nodes convert late updates by that method then.
+- A base also has a digest of the deletions, unless a release before 0.3.0 made it. Without it, deletions beyond a seal
+  that omits them are lost.
+- A base that was made by `Renumbering` records its digest too. All nodes convert late updates by that method.
 - An update is beyond the seal if it has ids that are not in it, or if it only deletes, and the seal lacks a deletion.
 - This node knows the content at the seal only if the updates within it are complete.
 """
@@ -46,7 +46,7 @@ class Sealed(NamedTuple):
     renumbering: bytes | None
     """`Renumbering.digest`; None: the base is a copy that pycrdt made."""
     deletes_digest: bytes | None = None
-    """None: the base is not exact."""
+    """None: not recorded."""
 
     def is_state_of(self, crdt: Crdt) -> bool:
         """Whether a document has exactly the ids and deletions that the seal records."""
@@ -84,7 +84,6 @@ def mark(
     deletes: Deletes,
     renumbering: bytes | None,
     *,
-    is_exact: bool = False,
     receipts: str = "",
 ) -> None:
     """Record the seal in a base, in place of the previous one. May raise any exception of pycrdt."""
@@ -94,7 +93,7 @@ def mark(
         (_VECTOR, state_vectors.encode(vector)),
         (_DELETES, encoded if len(encoded) <= SEALED_DELETES_BYTES else None),
         (_RENUMBERING, renumbering),
-        (_DELETES_DIGEST, state_vectors.deletes_digest(deletes) if is_exact else None),
+        (_DELETES_DIGEST, state_vectors.deletes_digest(deletes)),
     ):
         if value is not None:
             marks[key] = value

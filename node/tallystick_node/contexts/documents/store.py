@@ -257,17 +257,12 @@ class DocumentStore:
             raise Invalid("an update needs an origin", reason=Reason.INVALID_REQUEST)
         update = self._incoming.take(merge.staged) if merge.HasField("staged") else merge.update
         loaded = self._cache.open(ContextId.of(merge.id))
-        if merge.exactly_from_epoch:
-            merged = self._late.merge_exactly(
-                loaded, update, merge.exactly_from_epoch, merge.edit, merge.now_unix_ms, merge.schema
-            )
-        elif merge.carry_over:
-            merged = self._late.merge(loaded, update, merge.edit, merge.now_unix_ms, merge.schema)
+        if merge.from_epoch:
+            merged = self._late.merge(loaded, update, merge.from_epoch, merge.edit, merge.now_unix_ms, merge.schema)
         else:
             merged = self._merger.merge(
                 loaded, update, origin, merge.edit, merge.now_unix_ms,
                 edits=merge.edits, web_writers=merge.web_writers, schema=merge.schema,
-                takes_subdocuments=merge.takes_subdocuments,
             )  # fmt: skip
         if merge.HasField("staged") and not merged.is_preparation:
             merged.update = b""  # too large for a response: subscribers and peers fetch a diff
@@ -275,9 +270,7 @@ class DocumentStore:
 
     def _rebuild(self, request: worker_pb2.Request) -> worker_pb2.Response:
         asked = request.rebuild
-        base = self._epochs.rebuild(
-            ContextId.of(asked.id), may_renumber=asked.may_renumber, is_exact=asked.is_exact, receipts=asked.receipts
-        )
+        base = self._epochs.rebuild(ContextId.of(asked.id), receipts=asked.receipts)
         return worker_pb2.Response(data=self._outgoing.first(base))
 
     def _stage(self, request: worker_pb2.Request) -> worker_pb2.Response:

@@ -233,14 +233,12 @@ class DocumentHub:
         self,
         document: ContextId,
         base: bytes,
-        fresh_writer: Callable[[], Coroutine[None, None, int]],
         schema: bytes = b"",
     ) -> None:
         """Move a document to a new epoch, and carry over edits of this node that the new base lacks.
 
         Args:
             base: content that the new epoch starts with.
-            fresh_writer: allocates an unused writer id.
             schema: schema of the context.
         """
         attempts = itertools.count()
@@ -250,7 +248,6 @@ class DocumentHub:
                 id=document.to_proto(),
                 base=base,
                 now_unix_ms=self._unix_ms(),
-                writer=await fresh_writer(),
                 schema=schema,
                 node_id=self.node_id,
             )

@@ -60,27 +60,17 @@ class DocumentService:
         self._hub = hub
         self._queries = DocumentQueries(hub)
         self.following = ContextReconciler(registry, hub)
-        self._version = version
         self._parts = StreamDependencies(
             registry,
             self.following,
             hub,
             ActiveWriterIds(),
-            self.is_upgraded,
-            lambda: version() >= Since.EXACT_CONVERSION,
+            lambda: version() >= Since.EXACT_LATE_EDITS,
         )
         self.restoring: Final[list[tuple[bytes, int]]] = []
         self.connections = Connections()
         self._present = Connections()
         hub.admit = self.following.check_merge
-
-    def is_upgraded(self) -> bool:
-        """Return whether every member accepts drawn writer ids, subdocuments, and new roots of a schema."""
-        return self._version() >= Since.DRAWN_WRITER_IDS
-
-    def takes_keys(self) -> bool:
-        """Return whether every member recognizes repeated compactions, restores and savings of versions."""
-        return self._version() >= Since.CONTEXT_MAINTENANCE
 
     async def run(self) -> None:
         """Keep the document worker in step with the registry until cancelled."""
@@ -108,7 +98,7 @@ class DocumentService:
         """
         _check_opening(opening, caller)
         with self.connections.open(caller.peer):
-            if opening.new_roots and self.is_upgraded():
+            if opening.new_roots:
                 await self._add_roots(opening, caller)
             record, cursor = await self._open(opening, caller)
             session = SyncStream(self._parts, record, opening, caller.actor, info_of)
@@ -335,7 +325,6 @@ class DocumentService:
             id=_id_of(record),
             writer=request.writer,
             schema=record.schema,
-            draws_writer=self.is_upgraded(),
             edit=context_pb2.Edit(
                 writer=request.writer, actor=caller.actor, cause=request.cause, node_id=self._hub.node_id
             ),
@@ -348,7 +337,7 @@ class DocumentService:
         unanswered: list[str] = []
         self.restoring.append((record.guid, request.writer))
         try:
-            if request.may_repeat and restore.draws_writer:
+            if request.may_repeat:
                 unanswered = await self.fetch_from_members(document, caller.timeout_s / 2, request.writer)
                 restore.only_looks_up = bool(unanswered)
             done = await self._hub.restore(document, restore)
@@ -380,7 +369,7 @@ class DocumentService:
         """
         record = await self.find(request.context, caller.timeout_s)
         check_name("name", request.name)
-        digest = key_digest(request.idempotency_key) if request.idempotency_key and self.takes_keys() else b""
+        digest = key_digest(request.idempotency_key) if request.idempotency_key else b""
         if (earlier := self._saved_with(record, request.name, digest)) is not None:
             return earlier
         await self._reach(record, request.after, caller.timeout_s)

@@ -34,7 +34,6 @@ from tallystick_node.contexts.services.registry import ContextRegistry, key_dige
 from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRecord
 from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import Consistency, ReadOptions
-from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -59,9 +58,7 @@ class Documents(Protocol):
         """Return the encoded size of a document. Raises as `DocumentWorker.ask`."""
         ...
 
-    def rebuilt(
-        self, document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
-    ) -> AsyncGenerator[bytes]:
+    def rebuilt(self, document: ContextId, *, receipts: str) -> AsyncGenerator[bytes]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
         ...
 
@@ -101,7 +98,6 @@ class EpochCompaction:
 
     Args:
         voters: returns the ids of the current voters.
-        version: returns the newest peer version that every member reads.
         equal_s: time in which all voters must reach the same content.
     """
 
@@ -111,14 +107,12 @@ class EpochCompaction:
         documents: Documents,
         compare: Comparison,
         voters: Callable[[], frozenset[str]],
-        version: Callable[[], int],
         equal_s: float = EQUAL_S,
     ) -> None:
         self._registry = registry
         self._documents = documents
         self._compare = compare
         self._voters = voters
-        self._version = version
         self._equal_s = equal_s
 
     async def compact(self, record: ContextRecord, *, actor: str, timeout_s: float, key: str = "") -> Compacted:
@@ -131,7 +125,7 @@ class EpochCompaction:
                 still differs; or no majority.
             Undecided: the outcome is unknown; retry.
         """
-        if not key or self._version() < Since.CONTEXT_MAINTENANCE:
+        if not key:
             return await self._compact(record, actor, timeout_s, digest="")
         digest = key_digest(key).hex()
         newest = ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s)
@@ -223,13 +217,7 @@ class EpochCompaction:
     async def _rebuilt(self, document: ContextId, receipts: str) -> bytes:
         pieces: list[bytes] = []
         size_bytes = 0
-        version = self._version()
-        rebuilt = self._documents.rebuilt(
-            document,
-            may_renumber=version >= Since.RENUMBERING,
-            is_exact=version >= Since.EXACT_CONVERSION,
-            receipts=receipts,
-        )
+        rebuilt = self._documents.rebuilt(document, receipts=receipts)
         async with contextlib.aclosing(rebuilt) as parts:
             async for part in parts:
                 size_bytes += len(part)

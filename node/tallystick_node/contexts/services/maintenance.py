@@ -7,15 +7,14 @@ result. The content and its ids stay as they are, so edits continue meanwhile.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, Protocol
 
-from tallystick.errors import Reason, TallystickError, Unavailable
+from tallystick.errors import TallystickError
 from tallystick.peer.v1.maintenance_pb2 import MaintenanceReply, MaintenanceRequest
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.core.contexts import ContextRecord
-from tallystick_node.versions import Since
 
 _ANSWER_SHARE: Final = 0.5
 """Share of a call's time that members have to answer. The rest is left for naming those that did not."""
@@ -35,22 +34,13 @@ class Members(Protocol):
 
 
 class ContextMaintenance:
-    """Trims documents on all members, and lists and discards the late edits that they kept aside.
+    """Trims documents on all members, and lists and discards the late edits that they kept aside."""
 
-    Args:
-        version: returns the newest peer version that every member reads.
-    """
-
-    def __init__(self, members: Members, version: Callable[[], int]) -> None:
+    def __init__(self, members: Members) -> None:
         self._members = members
-        self._version = version
 
     async def trim(self, record: ContextRecord, timeout_s: float) -> list[context_pb2.NodeTrim]:
-        """Drop the history of a document on every member that answers; return the result of each.
-
-        Raises:
-            Unavailable: BEHIND, a member is not upgraded.
-        """
+        """Drop the history of a document on every member that answers; return the result of each."""
         replies = await self._ask(
             record, dict.fromkeys(self._members.member_ids, MaintenanceRequest(trim=True)), timeout_s
         )
@@ -64,7 +54,7 @@ class ContextMaintenance:
     async def late_edits(
         self, record: ContextRecord, after_node_id: str, after_number: int, timeout_s: float
     ) -> tuple[list[context_pb2.LateEdit], list[str]]:
-        """Return the next page of late edits, all of one member, and who did not answer. Raises as `trim`."""
+        """Return the next page of late edits, all of one member, and who did not answer."""
         tasks = {
             node_id: MaintenanceRequest(list_after=after_number if node_id == after_node_id else 0)
             for node_id in self._members.member_ids
@@ -81,7 +71,7 @@ class ContextMaintenance:
         return [], unanswered
 
     async def discard(self, record: ContextRecord, through_numbers: Mapping[str, int], timeout_s: float) -> list[str]:
-        """Discard each member's late edits up to a number; return the members that did not answer. Raises as `trim`."""
+        """Discard each member's late edits up to a number; return the members that did not answer."""
         tasks = {
             node_id: MaintenanceRequest(discard_through=through_numbers[node_id])
             for node_id in self._members.member_ids
@@ -94,9 +84,6 @@ class ContextMaintenance:
         self, record: ContextRecord, tasks: dict[str, MaintenanceRequest], timeout_s: float
     ) -> dict[str, MaintenanceReply | str]:
         """Send each member its task; return the replies or error messages, in the order of the node ids."""
-        if self._version() < Since.CONTEXT_MAINTENANCE:
-            message = f"this call needs the peer version 1.{Since.CONTEXT_MAINTENANCE}: upgrade all nodes first"
-            raise Unavailable(message, reason=Reason.BEHIND)
 
         async def ask(node_id: str) -> MaintenanceReply | str:
             request = MaintenanceRequest(id=ContextId(record.guid, record.epoch).to_proto())

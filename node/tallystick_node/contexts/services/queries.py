@@ -41,13 +41,9 @@ class DocumentQueries:
         """Return the encoded size of a document. Raises as `DocumentWorker.ask`."""
         return (await self.describe(document)).size.document_bytes
 
-    async def rebuilt(
-        self, document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
-    ) -> AsyncGenerator[bytes]:
+    async def rebuilt(self, document: ContextId, *, receipts: str) -> AsyncGenerator[bytes]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
-        rebuild = worker_pb2.Rebuild(
-            id=document.to_proto(), may_renumber=may_renumber, is_exact=is_exact, receipts=receipts
-        )
+        rebuild = worker_pb2.Rebuild(id=document.to_proto(), receipts=receipts)
         request = worker_pb2.Request(rebuild=rebuild)
         async with contextlib.aclosing(self._parts(document, request)) as parts:
             async for part in parts:

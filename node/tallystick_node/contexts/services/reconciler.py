@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import OrderedDict, deque
-from typing import Final
+from collections import OrderedDict
 
 from tallystick.errors import Conflict, NotFound, Reason, TallystickError, Unavailable
 from tallystick.worker.v1 import worker_pb2
@@ -24,11 +23,6 @@ from tallystick_node.host import periodic
 
 log = logging.getLogger(__name__)
 
-SPARE_WRITERS: Final = 16
-"""Writer ids that a node allocates at once, for edits that it carries over into new epochs."""
-ALLOCATE_S: Final = 5.0
-"""Timeout of that allocation."""
-
 
 class ContextReconciler:
     """Keeps the documents of the worker in step with the replicated registry; a `ContextListener`."""
@@ -37,7 +31,6 @@ class ContextReconciler:
         self._registry = registry
         self._hub = hub
         self._records: OrderedDict[bytes, ContextRecord] = OrderedDict()
-        self._spares: deque[int] = deque()
 
     # `ContextListener`.
 
@@ -107,7 +100,7 @@ class ContextReconciler:
         if base is None:
             return
         if record.epoch > FIRST_EPOCH:
-            self._start_epoch(record, document, base)
+            self._hub.start_epoch(document, base, record.schema)
         else:
             self._hub.create_document(document, base)
 
@@ -116,20 +109,6 @@ class ContextReconciler:
         record = self.record(guid)
         if record is not None and self._hub.worker_tasks.is_idle(guid):
             self.create_document(record)
-
-    def _start_epoch(self, record: ContextRecord, document: ContextId, base: bytes) -> None:
-        async def fresh_writer() -> int:
-            return await self._fresh_writer(record.namespace)
-
-        self._hub.start_epoch(document, base, fresh_writer, record.schema)
-
-    async def _fresh_writer(self, namespace: str) -> int:
-        if not self._spares:
-            given = await self._registry.allocate_writers(
-                namespace, SPARE_WRITERS, actor=f"node:{self._hub.node_id}", timeout_s=ALLOCATE_S
-            )
-            self._spares.extend(range(given.first, given.first + given.count))
-        return self._spares.popleft()
 
     # Full comparison.
 

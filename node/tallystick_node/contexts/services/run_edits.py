@@ -15,7 +15,6 @@ from functools import partial
 from typing import Final
 
 from tallystick._rpc.cancellation import cancel_all
-from tallystick._rpc.older_nodes import upgrade_needed
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick.errors import Compacted, Conflict, Reason, TallystickError, Unavailable, Undecided
 from tallystick.peer.v1 import peer_pb2
@@ -32,7 +31,6 @@ from tallystick_node.core import limits as core_limits
 from tallystick_node.core.checks import check_bytes
 from tallystick_node.core.contexts import ContextRecord, not_found
 from tallystick_node.services.replicated_log import Consistency, ReadOptions
-from tallystick_node.versions import Since
 
 _AGREE_S: Final = 0.1
 """How long a read waits for a majority with the same digest, before it exchanges edits with the voters."""
@@ -45,7 +43,6 @@ class RunEditService:
     Args:
         fetch: merges the edits of a document that another member has now.
         voters: returns the ids of the current voters.
-        version: returns the newest peer version that every member reads.
     """
 
     def __init__(
@@ -56,15 +53,10 @@ class RunEditService:
         compare: Comparison,
         fetch: Callable[[str, ContextId], Awaitable[None]],
         voters: Callable[[], frozenset[str]],
-        version: Callable[[], int],
     ) -> None:
         self._registry, self._documents, self._hub = registry, documents, hub
-        self._compare, self._fetch, self._voters, self._version = compare, fetch, voters, version
+        self._compare, self._fetch, self._voters = compare, fetch, voters
         self._turns, self._queries = KeyedLocks(), DocumentQueries(hub)
-
-    def is_available(self) -> bool:
-        """Return whether all members know these calls."""
-        return self._version() >= Since.RUN_EDITS
 
     async def read(
         self, request: context_pb2.ReadForRunRequest, caller: Caller
@@ -126,7 +118,7 @@ class RunEditService:
         edit = context_pb2.Edit(writer=request.writer, actor=caller.actor, cause=RUN_CAUSE, node_id=self._hub.node_id)
         edit.time_unix_ms = request.time_unix_ms
         merge = worker_pb2.Merge(update=request.update, edit=edit, schema=record.schema)
-        merge.exactly_from_epoch = request.epoch if request.epoch < record.epoch else 0
+        merge.from_epoch = request.epoch if request.epoch < record.epoch else 0
         document = ContextId(record.guid, record.epoch)
         try:
             async with self._turn(record, caller):
@@ -161,11 +153,7 @@ class RunEditService:
 
     async def _newest(self, ref: context_pb2.ContextRef, caller: Caller) -> ContextRecord:
         newest = ReadOptions(Consistency.LINEARIZABLE, 0, caller.timeout_s)
-        record = await self._registry.describe(ref.namespace, ref.name, newest)
-        if not self.is_available():
-            message = "a workflow can read and edit contexts only once all nodes are upgraded to this version"
-            raise upgrade_needed(message)
-        return record
+        return await self._registry.describe(ref.namespace, ref.name, newest)
 
     @contextlib.asynccontextmanager
     async def _turn(self, record: ContextRecord, caller: Caller) -> AsyncGenerator[None]:
@@ -185,7 +173,7 @@ class RunEditService:
     async def _merge(self, document: ContextId, merge: worker_pb2.Merge) -> worker_pb2.Merged:
         merge.origin = worker_pb2.ORIGIN_CLIENT
         merged = await self._hub.merge(document, merge)
-        if not (merged.lacks_state_vector or merge.exactly_from_epoch):
+        if not (merged.lacks_state_vector or merge.from_epoch):
             await self._hub.reached_quorum(document, merged.number, merged.log)
         return merged
 

@@ -100,7 +100,7 @@ class SyncStream:
                 header=header,
                 info=self._info_of(self._record),
                 cursor=cursor,
-                takes_drawn_writers=self._parts.is_upgraded(),
+                takes_drawn_writers=True,
             )
             yield context_pb2.SyncResponse(opened=opened)
             self._start()
@@ -310,7 +310,6 @@ class _ResentEdits:
             ),
             schema=record.schema,
             web_writers=sorted(state_vectors.decode(self._state_vector).keys() - {BASE_WRITER}),
-            takes_subdocuments=self._parts.is_upgraded(),
         )
         while True:
             if len(update) > UPDATE_BYTES:

@@ -86,15 +86,13 @@ class StreamDependencies:
     """Objects that all streams share.
 
     Attributes:
-        is_upgraded: that of `DocumentService`.
-        is_exact: returns whether all nodes refuse the late updates that they cannot convert exactly.
+        is_exact: returns whether every member converts the late updates of all clients exactly, or not at all.
     """
 
     registry: ContextRegistry
     following: ContextReconciler
     hub: DocumentHub
     live: ActiveWriterIds
-    is_upgraded: Callable[[], bool]
     is_exact: Callable[[], bool]
 
 
@@ -130,7 +128,6 @@ class UpdatePipeline:
         self._following = parts.following
         self._hub = parts.hub
         self._live = parts.live
-        self._is_upgraded = parts.is_upgraded
         self._is_exact = parts.is_exact
         self._guid = record.guid
         self._opened_epoch = record.epoch
@@ -195,11 +192,11 @@ class UpdatePipeline:
         record = self._following.record(self._guid)
         if record is None:
             raise NotFound("the context was deleted", reason=Reason.CONTEXT_NOT_FOUND)
-        for update in updates:
-            self._check_epoch(update, record)
-        updates = [update for update in updates if not update.is_settled]
-        if not updates:
-            return None
+        if not self._is_exact() and any(
+            self._is_late(each, record) and not each.message.hands_back for each in updates
+        ):
+            # A member of 0.4.0 could apply the same edit by position, after this node has refused it.
+            return Unavailable("this late edit has to wait until all nodes are upgraded", reason=Reason.BEHIND)
         merges = [self._start(update, record) for update in updates]
         await asyncio.wait(merges)
         why: TallystickError | None = None
@@ -216,8 +213,8 @@ class UpdatePipeline:
                 why = self._take_error(update, error) or why
         return why
 
-    def _converts_exactly(self, update: _Update) -> bool:
-        return update.message.hands_back and self._is_exact()
+    def _is_late(self, update: _Update, record: ContextRecord) -> bool:
+        return (update.message.epoch or self._opened_epoch) < record.epoch
 
     def _hand_back(self, update: _Update, record: ContextRecord) -> None:
         message = (
@@ -225,16 +222,6 @@ class UpdatePipeline:
             f"epoch {record.epoch} of the context, which was compacted meanwhile"
         )
         self._refuse(update, Conflict(message, reason=Reason.EPOCH_CONFLICT, metadata={"epoch": str(record.epoch)}))
-
-    def _check_epoch(self, update: _Update, record: ContextRecord) -> None:
-        epoch = update.message.epoch or self._opened_epoch
-        if epoch < record.epoch - 1 and not self._converts_exactly(update):
-            message = (
-                f"the update is of epoch {epoch}, but the context is in epoch {record.epoch}: only updates "
-                "of the previous epoch are converted"
-            )
-            metadata = {"epoch": str(record.epoch)}
-            self._refuse(update, Conflict(message, reason=Reason.EPOCH_CONFLICT, metadata=metadata))
 
     def _start(self, update: _Update, record: ContextRecord) -> asyncio.Task[worker_pb2.Merged]:
         message = update.message
@@ -250,11 +237,9 @@ class UpdatePipeline:
             origin=worker_pb2.ORIGIN_CLIENT,
             edit=edit,
             schema=record.schema,
-            takes_subdocuments=self._is_upgraded(),
-            carry_over=(message.epoch or self._opened_epoch) < record.epoch,
         )
-        if merge.carry_over and self._converts_exactly(update):
-            merge.exactly_from_epoch = message.epoch or self._opened_epoch
+        if self._is_late(update, record):
+            merge.from_epoch = message.epoch or self._opened_epoch
         document = ContextId(self._guid, max(record.epoch, message.epoch))
         return self._hub.start_merge(document, merge, self._subscription)
 

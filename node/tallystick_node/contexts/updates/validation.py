@@ -18,9 +18,8 @@ from typing import Final, NamedTuple
 
 from tallystick.errors import Invalid, QuotaExceeded, Reason
 from tallystick_node.contexts import limits
-from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates.decode import Update, decode
-from tallystick_node.contexts.updates.delete_sets import Deletes, Ranges
+from tallystick_node.contexts.updates.delete_sets import Ranges
 from tallystick_node.contexts.updates.lib0 import Id, malformed
 from tallystick_node.contexts.updates.state_vectors import StateVector
 
@@ -79,7 +78,6 @@ def validate_update(
     origin: UpdateSender,
     writer: int = 0,
     web_writers: Collection[int] = (),
-    known_deletes: Deletes | None = None,
     bounds: UpdateLimits = _BOUNDS,
     with_structs: bool = False,
     takes_subdocuments: bool = True,
@@ -92,10 +90,9 @@ def validate_update(
         origin: sender of the update.
         writer: for CLIENT: the writer id it owns.
         web_writers: for WEB: ids of agents whose edits are accepted from it.
-        known_deletes: deletions in the document.
         bounds: limits.
         with_structs: whether `ValidatedUpdate.update` contains the structs.
-        takes_subdocuments: False while there are nodes that would refuse them from this one.
+        takes_subdocuments: False for a seed and for a late update.
 
     Raises:
         Invalid: MALFORMED_UPDATE, TOO_LARGE, TOO_DEEP, FOREIGN_WRITER.
@@ -109,7 +106,7 @@ def validate_update(
         )
     update = decode(data, depth_limit=bounds.depth, with_structs=with_structs)
     if update.has_subdocuments and not takes_subdocuments:
-        raise malformed("subdocuments need an upgrade of all nodes, and can't be in a seed")
+        raise malformed("subdocuments can't be in a seed, or in an edit of an earlier epoch")
     written, after, lacks = _follow(update, known)
     claims = _check_writers(written, origin, writer, frozenset(web_writers))
     if len(after) > bounds.writers and len(after) > len(known):
@@ -121,8 +118,9 @@ def validate_update(
     if update.links and not lacks:
         _check_no_circle(update.links, known, after)
     repeats = any(ranges[0][0] < known.get(writer, 0) for writer, ranges in update.ranges.items())
-    deleted = update.deletes if known_deletes is None else deletions.subtract(update.deletes, known_deletes)
-    return ValidatedUpdate(update, lacks, bool(written or deleted), written, deleted, after, claims, repeats)
+    return ValidatedUpdate(
+        update, lacks, bool(written or update.deletes), written, update.deletes, after, claims, repeats
+    )
 
 
 def _follow(update: Update, known: StateVector) -> tuple[dict[int, tuple[int, int]], dict[int, int], bool]:

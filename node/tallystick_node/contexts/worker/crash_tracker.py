@@ -102,7 +102,6 @@ def request_hash(request: Request, staged: ChunkedUpdateHashes) -> bytes:
         question.restore.ClearField("edit")
         question.restore.ClearField("now_unix_ms")
     elif question.HasField("start_epoch"):
-        question.start_epoch.ClearField("writer")
         question.start_epoch.ClearField("now_unix_ms")
     return hashlib.sha256(b"question " + question.SerializeToString(deterministic=True)).digest()
 

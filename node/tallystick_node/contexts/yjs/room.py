@@ -217,7 +217,6 @@ class DocumentRoom:
             edit=context_pb2.Edit(actor=self._actor, cause=WEB_CAUSE, time_unix_ms=self._unix_ms()),
             schema=self._record.schema,
             web_writers=self._claimed,
-            takes_subdocuments=self._contexts.is_upgraded(),
         )
         while True:
             if len(update) > UPDATE_BYTES:

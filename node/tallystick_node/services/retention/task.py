@@ -28,7 +28,6 @@ from tallystick_node.services.retention.archive.base import ArchiveError
 from tallystick_node.services.retention.archive.writer import ArchiveWriter
 from tallystick_node.services.retention.log_reader import PART_MUTATIONS, LogReader
 from tallystick_node.services.retention.plan import Plan, is_bounded
-from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -292,10 +291,7 @@ class RetentionTask:
 
     async def _compact(self, target: Target, last_seq: int, last_hash: bytes) -> CompactResult:
         """Remove mutations up to `last_seq`, or to the first in use. The hash proves that it is still the same log."""
-        removes_runs = self._log.version >= Since.ENDED_RUNS
-        command = CompactLog(
-            self._log.unix_ms(), target, last_seq + 1, last_hash, self._actor, removes_ended_runs=removes_runs
-        )
+        command = CompactLog(self._log.unix_ms(), target, last_seq + 1, last_hash, self._actor, removes_ended_runs=True)
         return await self._log.submit(command, DECIDE_TIMEOUT_S, CompactResult)
 
     def _count(self, done: LogRetained) -> None:

@@ -16,7 +16,6 @@ from tallystick_node.contexts.documents.store import DocumentStore
 from tallystick_node.contexts.limits import FIRST_WRITER
 
 FIRST = FIRST_WRITER + 100
-FRESH = FIRST + 1000
 
 
 def guid_of(name: str) -> bytes:
@@ -97,7 +96,7 @@ def merge_request(
             edit=context_pb2.Edit(writer=writer, actor=actor, cause=cause, time_unix_ms=now - 1, node_id="n1"),
             now_unix_ms=now,
             edits=edits,
-            carry_over=carry_over,
+            from_epoch=epoch - 1 if carry_over else 0,
         )
     )
 
@@ -158,12 +157,12 @@ class Asker:
         return self.ask(worker_pb2.Request(ranges=worker_pb2.Ranges(compare=compare))).ranges
 
 
-def rebuild(asker: Asker, epoch: int = 1, *, may_renumber: bool = True) -> bytes:
+def rebuild(asker: Asker, epoch: int = 1) -> bytes:
     """The base of the next epoch."""
-    request = worker_pb2.Request(rebuild=worker_pb2.Rebuild(id=context_id(epoch=epoch), may_renumber=may_renumber))
+    request = worker_pb2.Request(rebuild=worker_pb2.Rebuild(id=context_id(epoch=epoch)))
     return asker.rest(asker.ask(request).data)
 
 
-def start(asker: Asker, base: bytes, *, epoch: int = 2, writer: int = FRESH) -> worker_pb2.Done:
-    request = worker_pb2.StartEpoch(id=context_id(epoch=epoch), base=base, now_unix_ms=2000, writer=writer)
+def start(asker: Asker, base: bytes, *, epoch: int = 2) -> worker_pb2.Done:
+    request = worker_pb2.StartEpoch(id=context_id(epoch=epoch), base=base, now_unix_ms=2000)
     return asker.ask(worker_pb2.Request(start_epoch=request)).done

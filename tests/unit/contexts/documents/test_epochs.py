@@ -10,16 +10,9 @@ import pytest
 from pycrdt import Array, Map, Text
 
 from tallystick.worker.v1 import worker_pb2
-from tallystick_node.contexts.documents import epochs
 from tallystick_node.contexts.limits import BASE_WRITER
 from tallystick_node.contexts.updates.decode import decode
-from tests.unit.contexts.documents.helpers import FIRST, FRESH, PLAN, Asker, Refused, Replica, rebuild, start
-
-
-@pytest.fixture(autouse=True, params=["renumbered", "too large to renumber"])
-def method(request, monkeypatch):
-    if request.param != "renumbered":
-        monkeypatch.setattr(epochs, "RENUMBERED_BYTES", 0)
+from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Refused, Replica, rebuild, start
 
 
 @pytest.fixture
@@ -66,7 +59,7 @@ def test_beginning_it_again_changes_nothing(asker: Asker) -> None:
     base = rebuild(asker)
     start(asker, base)
     number = asker.describe(epoch=2).cursor.number
-    assert not start(asker, base, writer=FRESH + 1).changed
+    assert not start(asker, base).changed
     assert asker.describe(epoch=2).cursor.number == number
     assert not start(asker, base, epoch=1).changed
     with pytest.raises(Refused, match="EPOCH_CONFLICT"):
@@ -139,7 +132,7 @@ def test_late_edits_follow_each_other_also_after_a_restart(asker: Asker) -> None
     asker.merge(replica.doc.get_update())
     start(asker, rebuild(asker))
     updates = [replica.edit(lambda: replica.sequence().insert(0, "a")) for _ in range(3)]
-    assert asker.merge(updates[1], epoch=2, carry_over=True).lacks_state_vector
+    assert asker.merge(updates[1], epoch=2, carry_over=True).is_unconverted
     for update in updates:
         asker.reopen()
         assert asker.merge(update, epoch=2, carry_over=True).is_novel
@@ -211,7 +204,7 @@ def test_what_several_nodes_had_beyond_the_seal_and_its_author_sends_again_is_th
     late = replica.edit(lambda: replica.sequence().append("late"))
     asker.merge(late, cause="planned")
     there.merge(late, origin=worker_pb2.ORIGIN_PEER)  # pushed after the seal
-    made = [start(node, base, writer=FRESH + number).merged for number, node in enumerate((asker, there))]
+    made = [start(node, base).merged for node in (asker, there)]
     assert {frozenset(decode(merged.update).ranges) for merged in made} == {frozenset({FIRST})}
     assert (made[0].edit.actor, made[0].edit.cause, made[0].edit.writer) == ("ada", "planned", FIRST)
     assert not there.merge(made[0].update, epoch=2, origin=worker_pb2.ORIGIN_PEER).is_novel
@@ -242,21 +235,8 @@ def test_a_deletion_that_a_node_lacked_is_not_undone(asker: Asker, tmp_path: Pat
     assert not start(asker, base).merged.is_novel
     start(there, base)
     assert asker.json(epoch=2) == there.json(epoch=2)
-    with pytest.raises(Refused, match="BEHIND"):  # what late edits build on is not quite what it had
-        asker.merge(replica.set("t2", 1), epoch=2, carry_over=True)
-    there.desk.close()
-
-
-def test_what_builds_on_others_beyond_the_seal_goes_under_a_fresh_writer(asker: Asker, tmp_path: Path) -> None:
-    there, replica, base = beyond(asker, tmp_path / "other")
-    other = Replica(FIRST + 1)
-    asker.merge(replica.edit(lambda: replica.sequence().append("a")))
-    other.hear(asker.whole())
-    asker.merge(other.edit(lambda: other.sequence().append("b")), writer=FIRST + 1)
-    asker.merge(replica.edit(lambda: replica.sequence().insert(0, "c")))
-    assert start(asker, base).merged.is_novel
-    assert json.loads(asker.json(epoch=2))["notes"] == ["c", 1, "two", 3, "a", "b"]
-    assert set(decode(asker.whole(epoch=2)).ranges) == {BASE_WRITER, FIRST, FRESH}
+    # What late edits build on is not quite what it had.
+    assert asker.merge(replica.set("t2", 1), epoch=2, carry_over=True).is_unconverted
     there.desk.close()
 
 
@@ -270,8 +250,7 @@ def test_a_node_that_had_less_carries_nothing_over(asker: Asker, tmp_path: Path)
     start(asker, rebuild(there))
     assert json.loads(asker.json(epoch=2))["notes"] == [1, "two", 3, "more"]
     late = replica.set("late", 1)
-    with pytest.raises(Refused, match="BEHIND"):
-        asker.merge(late, epoch=2, carry_over=True)
+    assert asker.merge(late, epoch=2, carry_over=True).is_unconverted
     there.desk.close()
 
 

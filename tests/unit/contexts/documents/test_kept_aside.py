@@ -10,7 +10,7 @@ from tallystick.errors import Corrupt
 from tallystick.peer.v1 import maintenance_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import epochs, kept_aside, late_updates, seal
-from tests.unit.contexts.documents.helpers import FIRST, FRESH, PLAN, Asker, Replica, context_id, merge_request
+from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Replica, context_id, merge_request
 
 
 @pytest.fixture
@@ -31,9 +31,9 @@ def node_in(folder):
 
 
 def compact(voter, *others, epoch=1):
-    rebuild = worker_pb2.Rebuild(id=context_id(epoch=epoch), may_renumber=True, is_exact=True)
+    rebuild = worker_pb2.Rebuild(id=context_id(epoch=epoch))
     base = voter.rest(voter.ask(worker_pb2.Request(rebuild=rebuild)).data)
-    start = worker_pb2.StartEpoch(id=context_id(epoch=epoch + 1), base=base, writer=FRESH, node_id="here")
+    start = worker_pb2.StartEpoch(id=context_id(epoch=epoch + 1), base=base, node_id="here")
     return [node.ask(worker_pb2.Request(start_epoch=start)).done.kept_aside for node in (voter, *others)]
 
 
@@ -45,7 +45,7 @@ def own(node, update, writer=FIRST):
 
 def late(node, update, writer=FIRST, epoch=2):
     request = merge_request(update, epoch=epoch, carry_over=True, writer=writer)
-    request.merge.exactly_from_epoch = 1
+    request.merge.from_epoch = 1
     return node.ask(request).merged
 
 
@@ -69,10 +69,6 @@ def test_a_document_that_was_copied_takes_no_late_edit_but_knows_its_own(voter, 
     assert not late(voter, sealed).is_unconverted
     assert late(voter, edit).is_unconverted
     assert json.loads(voter.json(epoch=2)) == {"tasks": {"early": 1}}
-    assert voter.merge(edit, epoch=2, carry_over=True).is_novel  # as from an older client
-    voter.reopen()
-    assert voter.merge(replica.set("later", 1), epoch=2, carry_over=True).is_novel
-    assert late(voter, replica.set("last", 1)).is_unconverted, "the older client's converter is not exact"
 
 
 def test_an_edit_that_missed_two_compactions_is_not_converted(voter):

@@ -28,12 +28,12 @@ def nodes(tmp_path):
             stack.enter_context(closing(node.desk))
 
 
-def compact(nodes, *updates, **options):
+def compact(nodes, *updates):
     """Start the second epoch on all nodes, from a document of these updates; return its base."""
     for node in nodes:
         for update in updates:
             node.merge(update, origin=worker_pb2.ORIGIN_PEER)
-    base = rebuild(nodes[0], **options)
+    base = rebuild(nodes[0])
     for node in nodes:
         start(node, base)
     return base
@@ -41,7 +41,7 @@ def compact(nodes, *updates, **options):
 
 def late(node, *updates, writer=FIRST):
     merged = node.merge(merge_updates(*updates), epoch=2, carry_over=True, writer=writer)
-    assert not merged.lacks_state_vector
+    assert not merged.is_unconverted
     return merged
 
 
@@ -295,8 +295,7 @@ def test_the_converted_updates_of_a_writer_are_limited(nodes, monkeypatch):
     compact(nodes, replica.set("early", 1))
     late(nodes[0], replica.set("late", 1))
 
-    with pytest.raises(Refused, match="CONTEXT_QUOTA"):
-        late(nodes[0], replica.set("late", 2))
+    assert nodes[0].merge(replica.set("late", 2), epoch=2, carry_over=True).is_unconverted
 
 
 def test_a_node_with_other_deletions_than_an_unrecorded_seal_converts_nothing(nodes, monkeypatch):
@@ -310,8 +309,7 @@ def test_a_node_with_other_deletions_than_an_unrecorded_seal_converts_nothing(no
     edit = replica.edit(lambda: replica.sequence().append(3))
 
     assert late(nodes[0], edit).is_novel
-    with pytest.raises(Refused, match="BEHIND"):
-        late(nodes[1], edit)
+    assert nodes[1].merge(edit, epoch=2, carry_over=True).is_unconverted
 
 
 def test_a_seal_keeps_nothing_of_the_one_before(nodes, monkeypatch):
@@ -321,14 +319,9 @@ def test_a_seal_keeps_nothing_of_the_one_before(nodes, monkeypatch):
     monkeypatch.setattr(seal, "SEALED_DELETES_BYTES", 0)
     monkeypatch.setattr(epochs, "RENUMBERED_BYTES", 0)
 
-    start(nodes[0], rebuild(nodes[0], epoch=2), epoch=3)
+    sealed = seal.sealed_of(rebuild(nodes[0], epoch=2))
 
-    assert nodes[0].merge(later.set("a", 4), writer=later.writer, epoch=3, carry_over=True).is_novel
-    assert json.loads(nodes[0].json(epoch=3)) == {"tasks": {"a": 4}}
-
-
-def test_a_base_is_not_renumbered_while_a_node_cannot_convert_for_it(nodes):
-    assert seal.sealed_of(compact(nodes, Replica().set("a", 1), may_renumber=False)).renumbering is None
+    assert (sealed.deletes, sealed.renumbering) == (None, None)
 
 
 def test_content_that_pycrdt_reads_differently_is_copied(nodes, monkeypatch):

@@ -247,12 +247,8 @@ def test_a_drawn_id_belongs_to_the_actor_who_wrote_under_it(asker: Asker) -> Non
     asker.merge(second, writer=2**36 + 5, actor="ann")
 
 
-def test_subdocuments_of_clients_wait_for_the_upgrade_of_all_nodes(tmp_path: Path) -> None:
+def test_a_client_can_add_a_subdocument(tmp_path: Path) -> None:
     asker = Asker(tmp_path)
-    request = merge_request(Replica().set("page", Doc(guid="p1")))
-    with pytest.raises(Refused, match="MALFORMED_UPDATE"):
-        asker.ask(request)
-    request.merge.takes_subdocuments = True
-    asker.ask(request)
+    asker.merge(Replica().set("page", Doc(guid="p1")))
     assert asker.json() == b'{"tasks":{"page":{"guid":"p1"}}}'
     asker.desk.close()

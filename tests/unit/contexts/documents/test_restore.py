@@ -24,13 +24,10 @@ def asker(tmp_path: Path) -> Iterator[Asker]:
     asker.desk.close()
 
 
-def restore(
-    asker: Asker, *, writer: int = RESTORER, cause: str = "", content: bytes = b"", draws: bool = False, **at: Any
-) -> Any:
+def restore(asker: Asker, *, writer: int = RESTORER, cause: str = "", content: bytes = b"", **at: Any) -> Any:
     asked = worker_pb2.Restore(
         id=context_id(),
         writer=writer,
-        draws_writer=draws,
         edit=context_pb2.Edit(actor="ada", cause=cause, node_id="n1"),
         now_unix_ms=9000,
     )
@@ -80,7 +77,7 @@ def test_the_content_is_what_it_was(asker: Asker) -> None:
     assert asker.json() != before
     done = restore(asker, number=1, cause="undo it")
     assert done.changed
-    assert (done.merged.edit.writer, done.merged.edit.cause, done.merged.number) == (RESTORER, "undo it", 3)
+    assert (done.merged.edit.cause, done.merged.number) == ("undo it", 3)
     # roots that came later are empty, and so they do not show
     assert asker.json() == before
     replica.hear(done.merged.update)
@@ -128,13 +125,9 @@ def test_asked_again_it_is_done_once(asker: Asker) -> None:
     assert not again.merged.is_novel
     assert asker.describe().cursor.number == 4
     assert asker.json() == b'{"tasks":{"t1":"open","t2":2}}'
-    with pytest.raises(Refused, match="WRITER_IN_USE"):
-        restore(asker, number=1, cause="another")
-    with pytest.raises(Refused, match="WRITER_IN_USE"):
-        restore(asker, writer=FIRST, number=1)
 
 
-def test_asked_again_with_drawn_ids(asker: Asker, tmp_path: Path) -> None:
+def test_asked_again_on_another_node(asker: Asker, tmp_path: Path) -> None:
     """Another node that has not heard of the edit restores too, and writes nothing else under the same id."""
     (tmp_path / "there").mkdir()
     replica, there = Replica(), Asker(tmp_path / "there")
@@ -142,20 +135,20 @@ def test_asked_again_with_drawn_ids(asker: Asker, tmp_path: Path) -> None:
         for each in (asker, there):
             each.merge(update)
     there.merge(replica.set("t2", 2))
-    first = restore(asker, number=1, draws=True)
+    first = restore(asker, number=1)
     assert first.changed
-    again = restore(asker, number=1, draws=True)
+    again = restore(asker, number=1)
     assert again.changed
     assert not again.merged.is_novel
     assert again.merged.number == 3
-    other = restore(there, number=1, draws=True)
+    other = restore(there, number=1)
     assert is_drawn(first.merged.edit.writer)
     assert is_drawn(other.merged.edit.writer)
     assert first.merged.edit.writer != other.merged.edit.writer
     for each, update in ((asker, there.whole()), (there, first.merged.update)):
         each.merge(update, origin=worker_pb2.ORIGIN_PEER)
     assert asker.json() == there.json() == b'{"tasks":{"t1":"open"}}'
-    assert restore(asker, writer=RESTORER + 1, number=2, draws=True).merged.is_novel
+    assert restore(asker, writer=RESTORER + 1, number=2).merged.is_novel
     there.desk.close()
 
 
@@ -165,7 +158,7 @@ def test_nothing_to_change(asker: Asker) -> None:
     asker.merge(whole(replica))
     done = restore(asker, number=1)
     assert not done.changed
-    assert done.merged.number == 1
+    assert done.merged.number == 2  # only the mark that recognizes a repetition
 
 
 def test_of_a_version(asker: Asker) -> None:

@@ -92,7 +92,7 @@ def test_what_is_carried_over_is_minded_as_any_edit(asker: Asker) -> None:
     merge(asker, replica.set("t1", "open"))
     base = asker.rest(asker.ask(worker_pb2.Request(rebuild=worker_pb2.Rebuild(id=request_id()))).data)
     merge(asker, beyond.set("t3", "gone"), {}, writer=FIRST + 1)
-    start = worker_pb2.StartEpoch(id=context_id(epoch=2), base=base, writer=FIRST + 9, now_unix_ms=1)
+    start = worker_pb2.StartEpoch(id=context_id(epoch=2), base=base, now_unix_ms=1)
     start.schema = json.dumps(SCHEMA).encode()
     done = asker.ask(worker_pb2.Request(start_epoch=start)).done
     assert list(done.merged.edit.flags) == ['schema: /tasks/t3: "gone" is not one of "open" or "done"']
@@ -102,7 +102,7 @@ def test_what_comes_late_is_minded_as_any_edit(asker: Asker) -> None:
     replica, other = Replica(), Replica(FIRST + 1)
     merge(asker, replica.set("t1", "open"))
     base = asker.rest(asker.ask(worker_pb2.Request(rebuild=worker_pb2.Rebuild(id=request_id()))).data)
-    start = worker_pb2.StartEpoch(id=context_id(epoch=2), base=base, writer=FIRST + 9, now_unix_ms=1)
+    start = worker_pb2.StartEpoch(id=context_id(epoch=2), base=base, now_unix_ms=1)
     asker.ask(worker_pb2.Request(start_epoch=start))
     late = replica.set("t2", "lost")
     assert merge(asker, late, epoch=2, carry_over=True) == ['schema: /tasks/t2: "lost" is not one of "open" or "done"']
@@ -116,7 +116,7 @@ def test_what_is_restored_is_flagged_and_not_refused(asker: Asker) -> None:
     merge(asker, replica.edit(lambda: replica.sequence("essay").append(1)), {})
     merge(asker, replica.set("t1", "open"), {})
     merge(asker, replica.edit(lambda: replica.sequence("essay").clear()), {})
-    restore = worker_pb2.Restore(id=request_id(), writer=FIRST + 9, at=context_pb2.At(number=2), now_unix_ms=1)
+    restore = worker_pb2.Restore(id=request_id(), at=context_pb2.At(number=2), now_unix_ms=1)
     restore.edit.actor, restore.schema = "ada", json.dumps(SCHEMA).encode()
     done = asker.ask(worker_pb2.Request(restore=restore)).done
     assert done.changed

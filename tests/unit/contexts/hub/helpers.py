@@ -24,6 +24,7 @@ from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRe
 from tallystick_node.services.replicated_log import ReadOptions
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.contexts import Owner
+from tallystick_node.versions import NEWEST_VERSION
 
 DEADLINE_S = 20.0
 GUID = bytes(range(16))
@@ -188,6 +189,8 @@ class MemoryPort:
 
     def _merge(self, merge: worker_pb2.Merge) -> worker_pb2.Merged:
         document = self._document(ContextId.of(merge.id))
+        if 0 < merge.from_epoch < document.epoch - 1:
+            return worker_pb2.Merged(number=document.number, is_unconverted=True)
         known = decode(document.doc.get_state())
         admitted = validate_update(merge.update, known, origin=_ORIGINS[merge.origin], writer=merge.edit.writer)
         if admitted.lacks:
@@ -307,7 +310,8 @@ class Stage:
         self.hub = DocumentHub(
             self.port, node_id="a", clock=lambda: self.now_s, unix_ms=lambda: 5, voters=lambda: self.voters
         )
-        self.merged = DocumentService(cast("ContextRegistry", self.decided), self.hub, lambda: 2)
+        self.version = NEWEST_VERSION
+        self.merged = DocumentService(cast("ContextRegistry", self.decided), self.hub, lambda: self.version)
         self.decided.listen(self.merged.following)
 
 

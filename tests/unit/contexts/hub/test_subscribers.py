@@ -133,10 +133,7 @@ async def test_a_new_epoch_takes_the_place_of_what_waits() -> None:
     subscription = hub.audience.subscribe(DOCUMENT)
     await hub.merge(DOCUMENT, edit_of(replica.set("k", 1)))
 
-    async def writer() -> int:
-        return WRITER + 7
-
-    hub.start_epoch(ContextId(GUID, 2), Replica(1).set("k", 1), writer)
+    hub.start_epoch(ContextId(GUID, 2), Replica(1).set("k", 1))
     await hub.worker_tasks.wait_idle(GUID)
     assert subscription.take() == EpochItem(ContextId(GUID, 2), 0)
     assert subscription.take() is None

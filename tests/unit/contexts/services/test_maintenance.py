@@ -128,17 +128,12 @@ class OwnDocuments:
     """Those of the node that compacts."""
 
     parts: list[bytes] = field(default_factory=lambda: [b"ba", b"se"])
-    may_renumber: bool | None = None
-    is_exact: bool | None = None
 
     async def size_bytes(self, document: ContextId) -> int:
         return 1000 // document.epoch
 
-    async def rebuilt(
-        self, _document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
-    ) -> AsyncGenerator[bytes]:
+    async def rebuilt(self, _document: ContextId, *, receipts: str) -> AsyncGenerator[bytes]:
         assert not receipts
-        self.may_renumber, self.is_exact = may_renumber, is_exact
         for part in self.parts:
             yield part
 
@@ -156,7 +151,7 @@ def stage(count: int = 5) -> tuple[Decided, Voters, ReplicaVerification]:
 
 
 def compacting(
-    decided: Decided, voters: Voters, documents: OwnDocuments | None = None, equal_s: float = DEADLINE_S, version=6
+    decided: Decided, voters: Voters, documents: OwnDocuments | None = None, equal_s: float = DEADLINE_S
 ) -> EpochCompaction:
     """The node that compacts."""
     return EpochCompaction(
@@ -164,7 +159,6 @@ def compacting(
         documents or OwnDocuments(),
         voters,
         lambda: frozenset(NODES),
-        lambda: version,
         equal_s,
     )
 
@@ -329,14 +323,3 @@ async def test_a_seal_from_before_a_start_is_found() -> None:
     now_s = SEALED_S + 1
     await watch.undo_old()
     assert not decided.records[guid_of(4)].is_sealed
-
-
-@pytest.mark.parametrize(("version", "may_renumber"), [(5, False), (6, True), (7, True)])
-async def test_a_base_is_renumbered_only_once_all_members_convert_for_it(version, may_renumber):
-    decided, voters, _ = stage()
-    documents = OwnDocuments()
-    compaction = compacting(decided, voters, documents, version=version)
-
-    await compaction.compact(decided.records[guid_of(1)], actor="x", timeout_s=DEADLINE_S)
-
-    assert (documents.may_renumber, documents.is_exact) == (may_renumber, version == 7)

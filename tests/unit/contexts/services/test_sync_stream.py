@@ -12,6 +12,7 @@ from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.services import limits, stream_limits, update_pipeline
 from tallystick_node.core.contexts import ContextChange
+from tallystick_node.versions import Since
 from tests.unit.contexts.hub.helpers import (
     DOCUMENT,
     GUID,
@@ -237,7 +238,19 @@ async def test_a_new_epoch_is_told_and_edits_of_the_old_one_are_carried_over() -
         await ann.until_acked(first, QUORUM)  # the base, which holds it, was decided
         await ann.until_acked(ann.send(Replica(WRITER + 1).set("late", 1), writer=WRITER + 1, epoch=1))
         merge = on.port.asked[-1].merge
-        assert (merge.carry_over, merge.id.epoch) == (True, 2)
+        assert (merge.from_epoch, merge.id.epoch) == (1, 2)
+
+
+async def test_a_late_edit_that_a_member_could_apply_by_position_waits_for_the_upgrade(monkeypatch) -> None:
+    monkeypatch.setattr("tallystick_node.contexts.services.update_pipeline.RETRY_S", 0.01)
+    async with stage() as on, Stream(on) as ann:
+        on.version = Since.EXACT_LATE_EDITS - 1
+        on.decided.decide(ContextChange.EPOCH_STARTED, record(epoch=2), base=Replica(1).set("k", 1))
+        await ann.until("moved")
+        ann.send(Replica().set("late", 1), epoch=1)
+        with pytest.raises(Unavailable) as raised:
+            await ann.until("ack")
+        assert (raised.value.reason, on.port.count("merge")) == (Reason.BEHIND, 0)
 
 
 async def test_an_epoch_that_begins_while_a_stream_is_opened_is_the_streams() -> None:

@@ -103,14 +103,6 @@ def test_a_web_client_brings_edits_of_agents_only_if_they_are_named(writer: int)
     assert validate_update(foreign, {writer: 3}, origin=UpdateSender.WEB, web_writers=(writer,)).written
 
 
-def test_what_is_new_of_the_deletions_is_told() -> None:
-    deletes = update({}, {OTHER: [(0, 4), (6, 9)]})
-    admitted = validate_update(deletes, {OTHER: 9}, origin=UpdateSender.PEER, known_deletes={OTHER: ((2, 7),)})
-    assert admitted.deleted == {OTHER: ((0, 2), (7, 9))}
-    known = validate_update(deletes, {OTHER: 9}, origin=UpdateSender.PEER, known_deletes={OTHER: ((0, 9),)})
-    assert (known.deleted, known.is_novel) == ({}, False)
-
-
 def test_structs_that_wait_for_each_other_are_refused() -> None:
     circle = update({ME: (0, [item(origin=(OTHER, 0))]), OTHER: (0, [item(origin=(ME, 0))])})
     assert refusal(circle, {}, origin=UpdateSender.PEER) is Reason.MALFORMED_UPDATE
