@@ -1,13 +1,11 @@
-"""Installs the releases and the frameworks in temporary environments, and runs the checks. `run` starts this program."""
+"""Installs the last release and the frameworks in temporary environments, and runs the checks."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
 import runpy
-import shutil
 import signal
 import subprocess
 import sys
@@ -18,10 +16,10 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
-COMMITS = {"0.1.0": "d1c630b", "0.2.0": "e3ad6791", "0.3.0": "941b81f5"}
-NEWEST = "0.3.0"
+VERSION, COMMIT = "0.4.0", "5342b4de"
+"""The last release."""
 
-WITH_FRAMEWORKS = ("v0_2/opens frameworks", "v0_3/opens langgraph")
+WITH_FRAMEWORKS = ("v0_2/opens frameworks", "v0_3/opens langgraph", "v0_4/opens turns frameworks langgraph")
 """These checks spend most of their time importing the frameworks, so they share a process."""
 
 UV = (sys.executable, "-m", "uv", "--quiet")
@@ -39,8 +37,8 @@ FOR_EXAMPLES = ("langgraph-checkpoint-sqlite",)
 class Checks:
     """Runs installations and checks as processes, and remembers which have failed."""
 
-    def __init__(self, folder: Path, at_once: int) -> None:
-        self.folder, self.places = folder, asyncio.Semaphore(at_once)
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
         self.failed: list[str] = []
         # Many processes import the same modules, so they keep their bytecode. Their temporary files go with the folder.
         self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {"TMPDIR": str(folder)}
@@ -73,11 +71,11 @@ class Checks:
         commands = (*UV, "venv", "--python", sys.executable, self.folder / name), (*UV, "pip", "install", "--python", python, *packages)
         return python if await self.step(f"install {name}", *first, *commands) else None
 
-    async def install_release(self, version: str) -> Path | None:
-        source = self.folder / f"source-{version}"
+    async def install_release(self) -> Path | None:
+        source = self.folder / "source"
         source.mkdir()
-        archive = ("git", "-C", ROOT, "archive", f"--output={source}.tar", COMMITS[version], ":!tests", ":!docs")
-        return await self.install(version, f"{source}[node]", first=(archive, ("tar", "-xf", f"{source}.tar", "-C", source)))
+        archive = ("git", "-C", ROOT, "archive", f"--output={source}.tar", COMMIT, ":!tests", ":!docs")
+        return await self.install(VERSION, f"{source}[node]", first=(archive, ("tar", "-xf", f"{source}.tar", "-C", source)))
 
     async def install_frameworks(self) -> Path | None:
         """Install this clone with the newest tested version of each framework."""
@@ -90,51 +88,43 @@ class Checks:
         until = runpy.run_path(str(integrations / "__main__.py"))["RELEASED_UNTIL"]
         return await self.install("frameworks", "-e", f"{ROOT}[{extras}]", *pins, *tools, *FOR_EXAMPLES, "--exclude-newer", until)
 
-    async def uninstall(self, python: Path) -> None:
-        """Remove an environment while other checks still run, because some disks take half a minute for it."""
-        await asyncio.to_thread(shutil.rmtree, python.parents[1], ignore_errors=True)
-
-    async def check(self, python: Path | str, script: str, *words: object, of: str = "") -> None:
-        name = " ".join([script, *([f"from {of}"] if of else map(str, words))])
-        async with self.places:
-            await self.step(name, (python, HERE / script, *words))
+    async def check(self, python: Path | str, script: str, *words: object) -> None:
+        name = " ".join([script, *(word for word in words if isinstance(word, str))])
+        await self.step(name, (python, HERE / script, *words))
 
 
-async def all_checks(checks: Checks, *, is_quick: bool) -> None:
-    """Run sequences of checks side by side, the longest first. They use different ports."""
-    new = sys.executable
+async def all_checks(checks: Checks) -> None:
+    """Run sequences of checks side by side. They use different ports."""
 
     async def with_frameworks() -> None:
         if python := await checks.install_frameworks():
-            await checks.check(python, "together.py", *WITH_FRAMEWORKS)
-            await checks.uninstall(python)
+            await asyncio.gather(checks.check(python, "manual"), checks.check(python, "together.py", *WITH_FRAMEWORKS))
 
-    async def first_release() -> None:
-        await checks.check(new, "opens", *(["--quick"] if is_quick else []))
+    async def without_frameworks() -> None:
+        await checks.check(sys.executable, "v0_4/opens", "runs", "basics")
+        await checks.check(sys.executable, "v0_3/opens", "runs")
+        await checks.check(sys.executable, "v0_2/opens", "folder", "encrypted", "cluster")
 
-    async def later_releases() -> None:
-        await checks.check(new, "v0_2/opens", "folder", "encrypted", "cluster")
-        await checks.check(new, "v0_3/opens", "runs")
+    async def upgrade() -> None:
+        if old := await checks.install_release():
+            await checks.check(sys.executable, "rolling", old)
+        await checks.check(sys.executable, "opens")
 
     for number in (signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     async with asyncio.TaskGroup() as group:
-        for sequence in (with_frameworks, first_release, later_releases):
+        for sequence in (with_frameworks, without_frameworks, upgrade):
             group.create_task(sequence())
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="run PYTHON", description="Checks the installed version against all releases.")
-    parser.add_argument("--quick", action="store_true", help="only open the data, compare the surfaces, and run beside the newest release")
-    is_quick = parser.parse_args().quick
-    for version in [NEWEST] if is_quick else COMMITS:
-        if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{COMMITS[version]}^{{commit}}"], capture_output=True, check=False).returncode:
-            sys.exit(f"This clone lacks commit {COMMITS[version]}, release {version}. Fetch the whole history with `git fetch --unshallow`.")
+    if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{COMMIT}^{{commit}}"], capture_output=True, check=False).returncode:
+        sys.exit(f"This clone lacks commit {COMMIT}, release {VERSION}. Fetch the whole history with `git fetch --unshallow`.")
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="released-", ignore_cleanup_errors=True) as folder:
-        checks = Checks(Path(folder), at_once=4 if is_quick else 2)  # Examples have short deadlines, so they get more CPU.
+        checks = Checks(Path(folder))
         try:
-            asyncio.run(all_checks(checks, is_quick=is_quick))
+            asyncio.run(all_checks(checks))
         except (KeyboardInterrupt, asyncio.CancelledError):
             return 130
     outcome = f"These checks failed: {'; '.join(checks.failed)}." if checks.failed else "All checks passed."

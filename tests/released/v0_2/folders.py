@@ -11,12 +11,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from checking import HERE, Findings, command, connect, contents, environment, equal, refused, run, stores_closed, until
+from checking import Findings, command, connect, contents, environment, equal, refused, run, stores_closed, until
 from reading import plain
 from tallystick import ops
 from tallystick.secrets import Env, FolderKeys
 
-AGENT = (sys.executable, HERE / "support_agent.py", "./store")
+AGENT = (sys.executable, Path(__file__).resolve().with_name("support_agent.py"), "./store")
 
 KEY = "5a" * 32
 """The key of the encrypted store. It protects nothing but this test data."""

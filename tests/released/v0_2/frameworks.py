@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import date
+from pathlib import Path
 from typing import Annotated, TypedDict
 
-from checking import WITHIN_S, equal
+from checking import WITHIN_S, Findings, connect, contents, equal, timed
 
 LARGE = "A value of this size is stored as a payload. " * 18_000
 
@@ -300,3 +301,17 @@ async def a2a(client, is_first: bool) -> None:
 ALL: tuple[Callable[..., Awaitable[None]], ...] = (
     langgraph_threads, langgraph_store, claude_agent_sdk, openai_agents, pydantic_ai, google_adk, strands, a2a,
 )  # fmt: skip
+
+
+async def write(folder: Path) -> None:
+    async with connect(folder / "store") as client:
+        for framework in ALL:
+            await framework(client, is_first=True)
+
+
+async def use(folder: Path, found: Findings) -> None:
+    async with connect(folder / "store") as client:
+        found.see("frameworks: the contents", await contents(client))
+        for framework in ALL:
+            async with timed(found, f"frameworks: {framework.__name__}"):
+                await framework(client, is_first=False)

@@ -18,8 +18,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-import release  # noqa: F401
-
 import tallystick
 from checking import WITHIN_S, Findings, connect, contents, equal, until
 from cluster import _contexts_equal, _edit
@@ -50,8 +48,8 @@ FIELDS = {
 """The attributes that are compared. `contents` has the others of a step."""
 
 
-def nodes_at(folder: Path, date: datetime) -> Nodes:
-    nodes = Nodes(folder, cluster_id="released-0-3", first_port=FIRST_PORT)
+def nodes_at(folder: Path, date: datetime, cluster_id: str = "released-0-3", first_port: int = FIRST_PORT, ids: str = "abc") -> Nodes:
+    nodes = Nodes(folder, cluster_id=cluster_id, first_port=first_port, ids=ids)
     for node_id in nodes.ids:
         machine = NodeMachine(folder / "clocks" / node_id, folder / node_id)
         machine.set_clock(date.timestamp() - time.time())
@@ -135,12 +133,12 @@ async def use(folder: Path, found: Findings) -> None:
 
             await until(have_expired, "the leases of the killed worker have expired", pause_s=0.5)
             found.see("runs: the contents", await contents(client))
-            found.see("runs: the workflows", await _workflows(client))
+            found.see("runs: the workflows", await read_runs(client))
             equal(len({node["state_digest"] for node in nodes.wait(within_s=WITHIN_S)}), 1)
             await _deliver_late_edits(nodes, client, found)
             nodes.tallystick("member", "transfer-leadership", "c", check=False)  # It may lead already.
             equal(nodes.wait(within_s=WITHIN_S)[0]["leader_id"], "c")
-            found.see("runs: the workflows", await _workflows(client))
+            found.see("runs: the workflows", await read_runs(client))
 
             async with working(sys.executable, folder, "later", nodes.endpoints, NAMESPACE):
                 await driven(found, sys.executable, folder, "later", nodes.endpoints, NAMESPACE, "", WAIT_S, *(UNREADABLE if is_release else ()))
@@ -164,7 +162,7 @@ def _plain(value: Any) -> Any:
     return value
 
 
-async def _workflows(client: tallystick.Client) -> dict[str, Any]:
+async def read_runs(client: tallystick.Client) -> dict[str, Any]:
     """Read what `contents` doesn't know. Inboxes and the output of open runs show when the runs continue."""
     found: dict[str, Any] = {
         "schedules": [each async for each in client.schedules()],

@@ -1,4 +1,4 @@
-"""Brings runs into every open state, and later to their ends. `opens` and `workers` start it with either version.
+"""Brings runs into every open state, and later to their ends. The data of 0.3.0 and of 0.4.0 has these runs.
 
     scenarios.py work ENDPOINTS NAMESPACE TTL_S                      is the worker, until its input ends
     scenarios.py drive ENDPOINTS NAMESPACE PREFIX WAIT_S [SKIP...]   is the client of the agents with this prefix
@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import release  # noqa: F401
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 
 import blocking_flows
 import flows

@@ -1,10 +1,8 @@
-"""LangGraph threads as 0.3.0 stores them, in a store in a folder. Each was interrupted after an effect of `once`."""
+"""LangGraph threads in a store in a folder. Each was interrupted after an effect of `once`."""
 
 import operator
 from pathlib import Path
 from typing import Annotated, TypedDict
-
-import release  # noqa: F401
 
 from checking import WITHIN_S, Findings, connect, contents, equal
 

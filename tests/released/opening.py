@@ -30,13 +30,19 @@ async def write(data: Path, folder: Path, parts: Mapping[str, Any]) -> None:
 
 async def use(data: Path, folder: Path, parts: Mapping[str, Any], found: Findings) -> None:
     with tarfile.open(data) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         tar.extractall(folder)
     for name, part in parts.items():
         async with timed(found, name):
             await part.use(folder / name, found)
     async with timed(found, "closing the stores"):
         await stores_closed(folder)
+
+
+def as_lines(value: Any, depth: int = 2) -> str:
+    """Return JSON with one line for each entry of the outer levels, so that the file stays small and can be searched."""
+    if not (depth and isinstance(value, dict)):
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return "{\n" + ",\n".join(f"{json.dumps(key)}: {as_lines(each, depth - 1)}" for key, each in value.items()) + "\n}"
 
 
 def main(release: Release, parts: Mapping[str, Any], description: str) -> int:
@@ -56,7 +62,10 @@ def main(release: Release, parts: Mapping[str, Any], description: str) -> int:
             found = Findings(None)
             asyncio.run(write(data, folder / "made", parts))
             asyncio.run(use(data, folder, parts, found))
-            expected.write_text(json.dumps(found.seen, indent=1, sort_keys=True, ensure_ascii=False) + "\n")
+            if found.count:
+                data.unlink()
+                raise SystemExit("The release does not pass this check itself, so nothing is recorded.")
+            expected.write_text(as_lines(found.seen) + "\n")
         else:
             found = Findings(json.loads(expected.read_text()))
             asyncio.run(use(data, folder, {name: parts[name] for name in arguments.parts or parts}, found))

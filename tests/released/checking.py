@@ -1,33 +1,26 @@
-"""What the checks of 0.2.0 and later releases share. Importing this module makes the modules of the parent folder importable."""
+"""What the checks share: findings, deadlines, and programs that they run."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import fcntl
-import functools
 import hashlib
 import json
 import logging
 import os
-import re
 import subprocess
-import sys
-import tempfile
 import time
 import traceback
 from collections.abc import AsyncIterator, Callable, Mapping
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import ModuleType
 from typing import Any, NamedTuple
 
-HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent))
+import tallystick
+from nodes import Failed, command_line, environment
+from reading import differences, read_namespace
 
-import tallystick  # noqa: E402
-from nodes import Failed, command_line, environment  # noqa: E402
-from reading import differences, read_namespace  # noqa: E402
+HERE = Path(__file__).resolve().parent
 
 WITHIN_S = 90.0
 """The deadline of one call, command or condition. It is long because the machine may be busy."""
@@ -36,14 +29,6 @@ for _name in [name for name in os.environ if name.startswith(("TALLYSTICK_", "LA
     del os.environ[_name]
 os.environ["OPENAI_AGENTS_DISABLE_TRACING"] = "1"  # Otherwise that framework sends traces to its maker.
 logging.getLogger("tallystick").setLevel(logging.ERROR)  # Otherwise each question prints how to answer it.
-
-
-def script(name: str) -> ModuleType:
-    """Load a script of the parent folder as a module."""
-    module = ModuleType(name)
-    module.__file__ = str(HERE.parent / name)
-    SourceFileLoader(name, module.__file__).exec_module(module)
-    return module
 
 
 class Release(NamedTuple):
@@ -58,14 +43,11 @@ class Release(NamedTuple):
         if existing := [file.name for file in files if file.exists()]:
             raise SystemExit(f"The release is recorded already, in {' and '.join(existing)}.")
         installed = Path(tallystick.__file__).parent.parent
-        for line in run(HERE.parents[2], "git", "ls-tree", "-r", self.commit, "client/tallystick", "node/tallystick_node").splitlines():
+        for line in run(HERE.parents[1], "git", "ls-tree", "-r", self.commit, "client/tallystick", "node/tallystick_node").splitlines():
             _, _, blob, name = line.split(maxsplit=3)
             file = installed / name.partition("/")[2]
             if not file.exists() or hashlib.sha1(b"blob %d\0%b" % (file.stat().st_size, file.read_bytes())).hexdigest() != blob:
                 raise SystemExit(f"Only an installation of commit {self.commit} may record, and {file} is not from it.")
-
-
-RELEASE = Release("0.2.0", "e3ad6791", HERE)
 
 
 class Findings:
@@ -94,7 +76,7 @@ async def reported(found: Findings, what: str) -> AsyncIterator[None]:
         async with asyncio.timeout(5 * WITHIN_S):
             yield
     except Exception as error:  # noqa: BLE001 - every failure is reported
-        ours = [each for each in traceback.extract_tb(error.__traceback__) if Path(each.filename).is_relative_to(HERE.parent)]
+        ours = [each for each in traceback.extract_tb(error.__traceback__) if Path(each.filename).is_relative_to(HERE)]
         places = ", ".join(f"{Path(each.filename).name}:{each.lineno}" for each in ours if each.filename != __file__)
         found.add(f"{what}: {type(error).__name__}: {' '.join(str(error).split())[:900]} (at {places})")
 
@@ -144,21 +126,13 @@ def run(folder: Path, *words: Any, variables: Mapping[str, str] | None = None, c
         capture_output=True, text=True, timeout=2 * WITHIN_S, check=False,
     )  # fmt: skip
     if done.returncode != code:
-        raise Failed(f"`{' '.join(map(str, words[1:]))[-200:]}` ended with {done.returncode}: {(done.stderr or done.stdout)[-600:]}")
+        raise Failed(f"`{' '.join(map(str, words[1:]))[-200:]}` ended with {done.returncode}: {(done.stderr + done.stdout)[-600:]}")
     return done.stdout
 
 
 def command(folder: Path, *words: Any, variables: Mapping[str, str] | None = None) -> str:
     """Run `tallystick WORDS` in a folder."""
     return run(folder, *command_line(), *words, variables=variables)
-
-
-@functools.cache
-def pytest_names() -> list[str]:
-    """List the fixtures and options of the test kit's plugin, as pytest shows them."""
-    with tempfile.TemporaryDirectory() as folder:
-        said = "".join(run(Path(folder), sys.executable, "-m", "pytest", "-p", "no:cacheprovider", option) for option in ("--fixtures", "--help"))
-    return sorted(set(re.findall(r"^(?: +(?=--))?(--tallystick-[\w-]+|tallystick_\w+)", said, re.MULTILINE)))
 
 
 async def stores_closed(folder: Path) -> None:
