@@ -22,6 +22,8 @@ LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 _LEVEL_OF: Final = {**{level: level for level in LEVELS}, "exception": "error"}
 
 MEANINGS: Final = {
+    "access_enforced": "This node has stored the first access rules of a new cluster with TLS: only `admins` have "
+    "rights",
     "access_refused": "A call was refused. Equal refusals are logged once a minute, and at most 100 different ones",
     "access_would_refuse": "In a dry run: a call was served that the rules would refuse; `why` has the command that "
     "grants the right. Limited as `access_refused`",

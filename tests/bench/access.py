@@ -21,6 +21,7 @@ async def with_rules_and_audit(bench: Bench) -> list[Reading]:
             AccessCluster(Path(folder, "open"), contexts=False) as open_cluster,
             AccessCluster(Path(folder, "guarded"), contexts=False, flags=["--audit"]) as guarded,
         ):
+            await open_cluster.set_rules(mode="off")
             await guarded.set_rules(grant("*", ["read", "write"], "bench", agents=["{me}", "{me}/*"]))
             async with open_cluster.connect_as("ann", "bench") as one, guarded.connect_as("ann", "bench") as other:
                 taken = {one: [], other: []}

@@ -18,8 +18,9 @@ import yaml
 from tallystick import Unavailable, connect
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually
+from tests.cluster.harness.access import AccessCluster, grant
 from tests.cluster.harness.backup import tallystick
-from tests.cluster.harness.cluster import Cluster, client_tls
+from tests.cluster.harness.cluster import client_tls
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy" / "prometheus"
@@ -92,7 +93,8 @@ async def test_every_query_has_data_and_real_faults_meet_their_rules(tmp_path: P
     flags = {node_id: [f"--http-address={address}"] for node_id, address in http.items()}
     flags["c"].append(f"--disk-reserve-bytes={1 << 50}")
     with prometheus(certs, server, list(http.values())):
-        async with Cluster(tmp_path / "nodes", certs=certs, node_flags=flags, contexts=False) as cluster:
+        async with AccessCluster(tmp_path, node_flags=flags, contexts=False) as cluster:
+            await cluster.set_rules(grant("prometheus", "status"))
             # These need a run, which cannot be started while the node with the full disk may be the leader.
             of_workflows = {
                 each for each in queries() if re.search(r"tallystick_(\w+_run(s|_seconds)|\w*workers)", each)

@@ -20,8 +20,8 @@ from moto.server import ThreadedMotoServer
 
 from tallystick import connect
 from tallystick.testing.ports import FreeAddresses
-from tests.cluster.harness.backup import restored, tallystick
-from tests.cluster.harness.cluster import client_tls
+from tests.cluster.harness.backup import restore_words, tallystick
+from tests.cluster.harness.cluster import Cluster, client_tls
 from tests.cluster.operations.test_backup import check_filled, fill
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "systemd"
@@ -132,7 +132,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 async def test_a_node_and_its_backups_stay_in_the_sandbox_and_are_restored(tmp_path: Path, s3: str) -> None:
     etc, addresses = tmp_path / "etc" / "tallystick", FreeAddresses()
     etc.parent.mkdir()
-    await tallystick("certs", etc, "--node=a", "--client=backup")
+    await tallystick("certs", etc, "--node=a", "--client=backup", "--admin=client")
     endpoint = next(addresses)
     (etc / "node.toml").write_text(f"""
         node_id = "a"
@@ -142,6 +142,7 @@ async def test_a_node_and_its_backups_stay_in_the_sandbox_and_are_restored(tmp_p
         peer_address = "{next(addresses)}"
         http_address = "{next(addresses)}"
         audit = true
+        access_admins = ["backup"]
         tls_ca = "{etc}/ca.pem"
         tls_cert = "{etc}/node-a.pem"
         tls_key = "{etc}/node-a-key.pem"
@@ -165,5 +166,7 @@ async def test_a_node_and_its_backups_stay_in_the_sandbox_and_are_restored(tmp_p
     assert len(list((tmp_path / "var" / "lib" / "tallystick-backups").glob("prod-*.tar"))) == 1
     (kept,) = store.list_objects_v2(Bucket="timer")["Contents"]
     assert "20200131" not in kept["Key"]
-    async with await restored(tmp_path / "new", bucket, "a") as new, new.connect(timeout_s=WITHIN_S) as client:
+    new = Cluster(tmp_path / "new", node_ids=["a"], cluster_id="restored", certs=etc)
+    await tallystick(*restore_words(bucket, new, "a"))
+    async with new, new.connect(timeout_s=WITHIN_S) as client:
         await check_filled(client)

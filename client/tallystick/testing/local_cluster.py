@@ -164,6 +164,8 @@ class LocalCluster(LocalProcesses):
     async def new_token(self, name: str) -> str:
         """Return a new token of this identity. Raises `LocalClusterError` without `token_ports`.
 
+        As on any new cluster with TLS, the identity has no rights until you grant some with `client.access.set`.
+
         Example:
             token, tls = await cluster.new_token("planner"), TLS(ca=cluster.ca_file)
             client = tallystick.connect(cluster.token_endpoint("a"), tls=tls, token=token)

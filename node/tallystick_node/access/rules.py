@@ -108,6 +108,12 @@ class Rules:
         return document
 
 
+def first_rules(admins: Collection[str]) -> Rules:
+    """Return the rules with which a new cluster with TLS begins: they are enforced, and only `admins` have rights."""
+    names = tuple(sorted(filter(_is_identity, set(admins))))
+    return Rules(Mode.ENFORCE, (Grant(names, (Right.ADMIN,)),) if names else ())
+
+
 def check_size(document: bytes) -> None:
     """Refuse a document that is too large in any form, without the work of parsing it.
 

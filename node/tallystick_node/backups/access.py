@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from tallystick.errors import Invalid
-from tallystick_node.access.rules import Mode, parse_rules
+from tallystick_node.access.rules import Mode, first_rules, parse_rules
+from tallystick_node.config.values import admin_needed
 from tallystick_node.storage.errors import StorageError
 
 
@@ -33,14 +35,23 @@ class RestoredAccess:
     tokens_left_out: int = 0
 
 
-def restored_document(document: bytes, kept: KeptAccess) -> tuple[bytes, RestoredAccess | None]:
+def restored_document(
+    document: bytes, kept: KeptAccess, admins: Sequence[str] | None
+) -> tuple[bytes, RestoredAccess | None]:
     """Return the document for the restored cluster, and what it has; None if the backup has no rules.
 
+    Args:
+        admins: the `access_admins` of a node with TLS, else None. If the backup has no rules, such a node gets those of
+            a new cluster.
+
     Raises:
+        ConfigError: it would get them, but `admins` is empty.
         StorageError: this version cannot read the document.
     """
     if not document:
-        return b"", None
+        if admins is not None and not admins:
+            raise admin_needed()
+        return (b"" if admins is None else first_rules(admins).encode()), None
     if kept is KeptAccess.NOTHING:
         return b"", RestoredAccess(None)
     try:

@@ -21,7 +21,7 @@ import hashlib
 import json
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -159,6 +159,7 @@ def restore(
     node_id: str,
     members: Members,
     kept: KeptAccess = KeptAccess.WITHOUT_TOKENS,
+    admins: Sequence[str] | None = None,
     keys: RestoreKeys | None = None,
 ) -> Restored:
     """Make `folder` the data folder of a node with all data of `source`.
@@ -167,6 +168,7 @@ def restore(
         source: a backup file, or the data folder of a stopped node.
         members: members of the restored cluster. Their version and group are ignored.
         kept: the part of the access rules that it gets.
+        admins: as for `restored_document`.
         keys: without them, source and folder are plain.
 
     Raises:
@@ -192,7 +194,7 @@ def restore(
         try:
             with encrypted_databases(making, keys.source):
                 _copy_source(source, making, keys.source)
-                restored = _prepare(source, making, restore_id, cluster_id, members, kept)
+                restored = _prepare(source, making, restore_id, cluster_id, members, kept, admins)
             _convert(making, keys)
             _move(making, folder)
             keyring_id = "" if keys.target is None else keys.target.keyring_id
@@ -267,7 +269,13 @@ def _remove_restored(folder: Path) -> None:
 
 
 def _prepare(
-    source: Path, making: Path, restore_id: RestoreId, cluster_id: str, members: Members, kept: KeptAccess
+    source: Path,
+    making: Path,
+    restore_id: RestoreId,
+    cluster_id: str,
+    members: Members,
+    kept: KeptAccess,
+    admins: Sequence[str] | None,
 ) -> Restored:
     """Verify the copied data, and make it the state of a new cluster."""
     has_documents = _verify(making)
@@ -281,7 +289,7 @@ def _prepare(
             raise WrongDataFolderError(f"the cluster of {source} has the group {old.group}: omit --restore-id")
         stored = _new_members(members, old, restore_id).encode()
         rules = database.reads.access.current()
-        document, access = restored_document(rules.document, kept)
+        document, access = restored_document(rules.document, kept, admins)
         changes = [] if document == rules.document else [SetAccess(rules.time_unix_ms, document, rules.position, ACTOR)]
         shared = database.digest + stored + cluster_id.encode() + document + restore_id.time_bytes
         digest = hashlib.sha256(shared).digest()[:_DIGEST_BYTES]
@@ -289,7 +297,11 @@ def _prepare(
             raise WrongDataFolderError(
                 f"the first node was restored from another backup than {source}, or with another version, cluster id "
                 "or other members: give the same members and addresses on all nodes"
-                + (", and --keep-tokens on all or none" if access is not None else "")
+                + (
+                    ", and --keep-tokens on all or none"
+                    if access is not None
+                    else ", and the same TLS and access_admins"
+                )
             )
         index, term = database.applied_index + 1, max(database.applied_term, 1)
         writers = AllocateWriters(0, NAMESPACE, writers_between(restore_id.group), ACTOR)

@@ -73,8 +73,9 @@ _NAMESPACE: Final = click.argument("within", metavar="[NAMESPACE]", required=Fal
 def access() -> None:
     """Manage access rules and tokens.
 
-    Start with `tallystick access enable --dry-run`. The nodes need TLS, since a caller's identity comes from its
-    certificate or its token.
+    The nodes need TLS, since a caller's identity comes from its certificate or its token. A new cluster with TLS
+    enforces its rules, so start with `tallystick access grant`. If a cluster is in use without rules, start with
+    `tallystick access enable --dry-run`.
     """
 
 

@@ -64,6 +64,13 @@ class Subject:
     help="Host name or IP address of the nodes.  [default: this machine]",
 )
 @click.option(
+    "--admin",
+    "admins",
+    multiple=True,
+    metavar="NAME",
+    help="Name of a client that gets a certificate, to administer a new cluster.  [default with a new CA: admin]",
+)
+@click.option(
     "--client",
     "clients",
     multiple=True,
@@ -77,22 +84,38 @@ class Subject:
     show_default=True,
     help="Validity of the certificates, in days.",
 )
-def certs(folder: Path, nodes: tuple[str, ...], hosts: tuple[str, ...], clients: tuple[str, ...], days: int) -> None:
+def certs(
+    folder: Path,
+    *,
+    nodes: tuple[str, ...],
+    hosts: tuple[str, ...],
+    admins: tuple[str, ...],
+    clients: tuple[str, ...],
+    days: int,
+) -> None:
     """Create a CA and certificates in FOLDER.
+
+    A certificate has no rights until it is granted some. The command prints how to start the nodes with an
+    administrator, and how that administrator grants rights to a client.
 
     Run it again to add certificates: the CA and existing files are kept. If your organization has a CA, use its
     certificates instead.
     """
     reached = tuple(general_name(host) for host in hosts or ("127.0.0.1", "::1", "localhost"))
     subjects = {f"node-{name}": node_subject(name, reached) for name in nodes or ("a", "b", "c")}
-    subjects |= {f"client-{name}": client_subject(name) for name in clients or ("client",)}
+    clients = clients or ("client",)
+    if not admins and not (folder / "ca.pem").exists():
+        admins = ("admin",)
+    subjects |= {f"client-{name}": client_subject(name) for name in (*admins, *clients)}
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     authority = _authority(folder)
     for stem, subject in subjects.items():
         _issue_once(folder, stem, authority, subject, days)
-    node, client = (next(stem for stem in subjects if stem.startswith(kind)) for kind in ("node-", "client-"))
-    click.echo(f"\na node:    tallystick serve ... {_tls_flags(folder, node)}")
-    click.echo(f"a client:  tallystick status {_tls_flags(folder, client)}")
+    admin_flags = "".join(f" --access-admin {name}" for name in admins)
+    as_admin = _tls_flags(folder, f"client-{admins[0]}") if admins else "...  # as an administrator"
+    click.echo(f"\na node:    tallystick serve ... {_tls_flags(folder, next(iter(subjects)))}{admin_flags}")
+    click.echo(f"a grant:   tallystick access grant {clients[0]} read,write default {as_admin}")
+    click.echo(f"a client:  tallystick agent list {_tls_flags(folder, f'client-{clients[0]}')}")
     click.echo(f"Keep {folder}/ca-key.pem secret: whoever has it can pose as any node or client.")
 
 

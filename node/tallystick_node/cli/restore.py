@@ -109,7 +109,8 @@ def restore(
     each node with the same BACKUP.
 
     Runs and schedules of workflows stay on hold until you run `tallystick run resume`. Access rules are restored
-    without their tokens, and a store in a folder gets no rules.
+    without their tokens, and a store in a folder gets no rules. If the backup has none, a node with TLS gets the
+    enforced rules of a new cluster, and needs --access-admin.
 
     A node's folder is encrypted if the settings have encryption_key. A store's folder is encrypted if
     TALLYSTICK_STORE_KEY is set.
@@ -170,6 +171,7 @@ def _restore_node(
             node_id=config.node_id,
             members=members,
             kept=kept,
+            admins=None if config.tls is None else config.access_admins,
             keys=keys.for_node(source, config),
         )
     except StorageError as error:
@@ -179,6 +181,11 @@ def _restore_node(
 def _show(restored: Restored, config: NodeConfig, *, as_json: bool) -> None:
     if config.tls is None and restored.access is not None and restored.access.mode is Mode.ENFORCE:
         click.echo("The backup has enforced access rules: start the node with TLS, or it serves nobody.", err=True)
+    if config.tls is not None and restored.access is None:
+        click.echo(
+            "The backup has no access rules, so only access_admins have rights: see `tallystick access grant`.",
+            err=True,
+        )
     if as_json:
         node = {"cluster_id": config.cluster_id, "node_id": config.node_id, "data_folder": str(config.data_folder)}
         write_json({"restore_id": str(restored.id), **node, **_record(restored)})

@@ -114,7 +114,7 @@ TLS_PEER_KEY = Setting("tls_peer_key", read_file, None, "Replaces tls_key betwee
 INSECURE = Setting("insecure", read_flag, _C.insecure, "Allow other machines to connect without TLS.")
 ACCESS_ADMINS: Setting[tuple[str, ...]] = Setting(
     "access_admins", read_identities, (), "Identity that is an administrator on this node, whatever the access rules "
-    "say. May be repeated.", "NAME")
+    "say. A new cluster with TLS needs one. May be repeated.", "NAME")
 TOKEN_ADDRESS = Setting("token_address", read_address, None,
                         "Address to listen on for clients with a token instead of a certificate. Off by default.",
                         "HOST:PORT")

@@ -15,6 +15,15 @@ class ConfigError(Exception):
         self.key = key
 
 
+def admin_needed() -> ConfigError:
+    """Return the error for a node that would begin a cluster with TLS in which nobody has a right."""
+    return ConfigError(
+        "access_admins",
+        "is missing, but a new cluster with TLS begins with its access rules enforced; name the client certificate of "
+        'its administrator on each node, as in --access-admin admin or access_admins = ["admin"]',
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class Member:
     """Member of the cluster, with its addresses ("host:port")."""

@@ -59,8 +59,7 @@ async def test_tokens_are_restored_only_on_request_and_on_all_nodes_or_none(sour
         await cluster.wait_equal()
 
 
-@pytest.mark.long
-async def test_a_store_in_a_folder_gets_no_rules_and_a_cluster_made_of_it_can_get_new_ones(source, tmp_path):
+async def test_a_store_in_a_folder_gets_no_rules_and_a_cluster_made_of_it_enforces_new_ones(source, tmp_path):
     store = tmp_path / "store"
     assert (await tallystick("restore", source, "--store", store, "--keep-tokens", check=False)).returncode == 2
     assert "rules of the backup were left out" in (await tallystick("restore", source, "--store", store)).stdout
@@ -68,11 +67,15 @@ async def test_a_store_in_a_folder_gets_no_rules_and_a_cluster_made_of_it_can_ge
         assert (await client.agent("a").append(ops.increment("/n"))).seq == 2
         with pytest.raises(Denied):
             await client.access.set({"format": 1, "mode": "off"}, expected=client_package.Revision(1, 0))
-    cluster = AccessCluster(tmp_path / "new", node_ids=("a",), cluster_id="new", admins=(), contexts=False)
+    cluster = AccessCluster(tmp_path / "new", node_ids=("a",), cluster_id="new", contexts=False)
+    without_admin = [word for word in restore_words(store, cluster, "a") if "--access-admin" not in str(word)]
+    refused = await tallystick(*without_admin, check=False)
+    assert (refused.returncode, "access_admins" in refused.stdout + refused.stderr) == (2, True)
     assert json.loads((await tallystick(*restore_words(store, cluster, "a"))).stdout)["access"] is None
-    async with cluster, cluster.connect() as admin:
-        assert (await admin.access.get()).document is None
-        await cluster.set_rules(grant(ADMIN, "admin"))
+    async with cluster, cluster.connect() as admin, cluster.connect_as("ann") as ann:
+        assert (await admin.agent("a").read()).seq == 2
+        with pytest.raises(Denied):
+            await ann.agent("a").read()
 
 
 async def test_dev_gets_no_rules(source, tmp_path, capsys):

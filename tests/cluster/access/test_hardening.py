@@ -72,7 +72,9 @@ def node(home: Path, endpoint: str, peer: str, flag: str):
     tls = [f"--tls-{name}=certs/{file}.pem" for name, file in (("ca", "ca"), ("cert", "node-a"), ("key", "node-a-key"))]
     serve = ["serve", "--node-id=a", "--data-folder=data", f"--client-address={endpoint}", f"--peer-address={peer}"]
     with_cores = ["sh", "-c", 'ulimit -S -c "$(ulimit -H -c)" && exec "$@"', "sh"]
-    command = as_user(*with_cores, sys.executable, "-m", "tallystick_node.cli", *serve, *tls, flag)
+    command = as_user(
+        *with_cores, sys.executable, "-m", "tallystick_node.cli", *serve, *tls, "--access-admin=client", flag
+    )
     with (home / "log").open("w") as log, subprocess.Popen(command, cwd=home, stderr=log) as process:
         try:
             yield process

@@ -75,7 +75,9 @@ async def cluster(
     tmp_path_factory: pytest.TempPathFactory, certs: Path, health: dict[str, str]
 ) -> AsyncIterator[Cluster]:
     flags = {node_id: [f"--health-address={address}"] for node_id, address in health.items()}
-    async with Cluster(tmp_path_factory.mktemp("tls"), certs=certs, node_flags=flags) as running:
+    async with Cluster(
+        tmp_path_factory.mktemp("tls"), certs=certs, admins=("client", "ann"), node_flags=flags
+    ) as running:
         yield running
 
 

@@ -1,4 +1,4 @@
-"""`tallystick access` on a node with TLS, and no `access_admins`."""
+"""`tallystick access` on a node that has begun without TLS, and so without rules, and has no `access_admins`."""
 
 from __future__ import annotations
 
@@ -49,9 +49,17 @@ async def apply(cluster, document, *words, code=0):
     return await access(cluster, "apply", "-", *words, input=json.dumps(document), code=code)
 
 
+async def without_rules(folder):
+    """A cluster with TLS whose data is from a time without it; to be entered."""
+    async with Cluster(folder, node_ids=("a",), contexts=False) as plain, plain.connect() as client:
+        await client.agent("old").record("stored")
+        await plain.stop("a")
+    return AccessCluster(folder, node_ids=("a",), admins=(), contexts=False)
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory):
-    async with AccessCluster(tmp_path_factory.mktemp("cli"), node_ids=("a",), admins=(), contexts=False) as running:
+    async with await without_rules(tmp_path_factory.mktemp("cli")) as running:
         yield running
 
 
@@ -63,7 +71,7 @@ async def cluster(node):
 
 async def test_from_no_rules_to_a_dry_run_to_enforced_ones_and_back(tmp_path):
     async with (
-        AccessCluster(tmp_path, node_ids=("a",), admins=(), contexts=False) as new,
+        await without_rules(tmp_path) as new,
         new.connect_as("ann") as ann,
     ):
         assert "no access rules" in (await access(new, "show")).stderr

@@ -64,6 +64,7 @@ async def plant(cluster, client, connection):
 
         await eventually(is_seen, within_s=CHANGE_S, what="the presence")
     token = (await tallystick("access", "token", "planner", *connection)).stdout.strip()
+    await tallystick("access", "grant", "planner", "read", cluster.namespace, *connection)
     async with cluster.connect_with(token) as holder:
         assert (await holder.agent(agent.name).read()).state["secret"] == SECRETS["state"]
     return token
@@ -146,7 +147,7 @@ async def test_a_planted_secret_is_found_only_in_the_data_of_a_plain_cluster(tmp
         tmp_path / "cluster",
         node_ids=tuple(node_ids),
         plain=node_ids if kind == "plain" else (),
-        flags=("--audit", "--log-level=debug", "--access-admin=client", f"--archive=cold={archive}", *SMALL_JOURNAL),
+        flags=("--audit", "--log-level=debug", f"--archive=cold={archive}", *SMALL_JOURNAL),
         token_ports=True,
     )
     connection = ("-e", ",".join(cluster.endpoints), "--timeout=60", *keys.tls_flags)

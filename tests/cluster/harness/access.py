@@ -45,20 +45,17 @@ def make_certs(folder: Path, *clients: str, node_ids: Sequence[str] = ("a", "b",
 
 
 class AccessCluster(Cluster):
-    """See the module. Arguments are those of `Cluster`; `admins` become `access_admins`."""
+    """See the module. Arguments are those of `Cluster`."""
 
     def __init__(
         self,
         folder: Path,
         *,
         node_ids: Sequence[str] = ("a", "b", "c"),
-        admins: Sequence[str] = (ADMIN,),
-        flags: Sequence[str] = (),
         **options: Any,
     ) -> None:
         self.certs = make_certs(folder / "certs", ADMIN, node_ids=node_ids)
-        flags = [*flags, *(f"--access-admin={name}" for name in admins)]
-        super().__init__(folder, node_ids=node_ids, certs=self.certs, flags=flags, **options)
+        super().__init__(folder, node_ids=node_ids, certs=self.certs, **options)
 
     def certificate(self, name: str) -> tuple[Path, Path]:
         """The certificate and the key of a client, made when they are first needed."""

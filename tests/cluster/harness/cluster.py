@@ -38,6 +38,7 @@ class Cluster(LocalProcesses):
         proxied: all links through proxies, so that they can be cut.
         record: proxies between nodes keep what passes through them.
         certs: a folder made by `tallystick certs`: TLS everywhere.
+        admins: the `access_admins` of nodes with TLS. No other certificate has rights in a new cluster.
         environment: of the nodes, beside ours.
         token_ports: each node has a `token_endpoint`; needs `certs`.
     """
@@ -54,12 +55,15 @@ class Cluster(LocalProcesses):
         proxied: bool = False,
         record: bool = False,
         certs: Path | None = None,
+        admins: Sequence[str] = ("client",),
         data_folders: Mapping[str, Path] | None = None,
         environment: Mapping[str, str] | None = None,
         token_ports: bool = False,
     ) -> None:
         self._certs = certs
         self._begun = 0
+        if certs is not None:
+            flags = (*flags, *(f"--access-admin={name}" for name in admins))
         super().__init__(
             folder,
             node_ids=node_ids,

@@ -117,7 +117,7 @@ async def test_with_tls_the_certificate_names_the_author(tmp_path):
             host.call("append", agent="a", operations=[{"op": "set", "path": "/n", "value": 1}])
             return host.call("read_log", agent="a")["mutations"][0]["actor"]
 
-    async with Cluster(tmp_path / "nodes", node_ids=("a",), certs=certs) as cluster:
+    async with Cluster(tmp_path / "nodes", node_ids=("a",), certs=certs, admins=("client", "desktop")) as cluster:
         assert await asyncio.to_thread(use, cluster.endpoint("a")) == "desktop"
 
 

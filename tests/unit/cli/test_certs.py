@@ -29,6 +29,17 @@ def folder(tmp_path: Path) -> Path:
     return made
 
 
+def test_a_new_ca_comes_with_an_administrator_and_a_later_client_is_none(tmp_path: Path) -> None:
+    assert "--access-admin admin\n" in certs(tmp_path / "one").output
+    assert (tmp_path / "one" / "client-admin-key.pem").exists()
+    assert "--access-admin root\n" in certs(tmp_path, "--admin", "root").output
+    later = certs(tmp_path, "--client", "ann").output
+    assert "--access-admin" not in later and "tallystick access grant ann " in later
+    assert {path.name for path in tmp_path.glob("client-*-key.pem")} == {
+        f"client-{name}-key.pem" for name in ("root", "client", "ann")
+    }
+
+
 def load(path: Path) -> x509.Certificate:
     return x509.load_pem_x509_certificate(path.read_bytes())
 
@@ -117,7 +128,7 @@ def test_roles_are_told_apart_by_the_subject_and_the_uses(folder: Path) -> None:
 
 def test_keys_are_for_their_owner_only(folder: Path) -> None:
     keys = sorted(path.name for path in folder.glob("*-key.pem"))
-    assert keys == ["ca-key.pem", "client-ann-key.pem", "node-a-key.pem", "node-b-key.pem"]
+    assert keys == ["ca-key.pem", "client-admin-key.pem", "client-ann-key.pem", "node-a-key.pem", "node-b-key.pem"]
     assert {path.stat().st_mode & 0o777 for path in folder.glob("*-key.pem")} == {0o600}
 
 
