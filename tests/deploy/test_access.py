@@ -41,7 +41,7 @@ def test_the_rules_are_enforced_and_open_no_namespace() -> None:
     ],
 )
 def test_pods_have_the_rights_of_their_certificates(workload: tuple[str, str], needed: set[Right]) -> None:
-    manifests = render(MANIFESTS / "overlays" / "tls")
+    manifests = render(MANIFESTS / "base")
     volumes = pod_template(manifests[workload])["spec"]["volumes"]
     (secret,) = (volume["secret"]["secretName"] for volume in volumes if "secret" in volume)
     (spec,) = (each["spec"] for each in manifests.values() if each.get("spec", {}).get("secretName") == secret)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.xdist_group("manifests")
 
 @pytest.fixture(scope="module")
 def everything(tmp_path_factory: pytest.TempPathFactory) -> Manifests:
-    return render_own(tmp_path_factory.mktemp("own"), "tls", "s3", "restore")
+    return render_own(tmp_path_factory.mktemp("own"), "s3", "restore")
 
 
 def pods(manifests: Manifests) -> dict[str, Manifest]:
@@ -49,7 +49,7 @@ def test_an_unknown_kind_or_field_is_found(everything: Manifests, mistake: Manif
 
 
 def test_certificates_have_the_fields_of_cert_manager(everything: Manifests) -> None:
-    for name in ("tallystick-nodes", "tallystick-backup"):
+    for name in ("tallystick-nodes", "tallystick-backup", "tallystick-operator"):
         certificate = everything["Certificate", name]
         spec = certificate["spec"]
         assert certificate["apiVersion"] == "cert-manager.io/v1"
@@ -59,6 +59,21 @@ def test_certificates_have_the_fields_of_cert_manager(everything: Manifests) -> 
         assert {"client auth"} < set(spec["usages"]) <= {"digital signature", "server auth", "client auth"}
     names = everything["Certificate", "tallystick-nodes"]["spec"]["dnsNames"]
     assert {"tallystick.tallystick.svc", *(f"tallystick-{n}.node.tallystick" for n in range(7))} <= set(names)
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_all_pods_have_tls_unless_the_setup_is_open(is_open: bool, tmp_path: Path) -> None:
+    manifests = render_own(tmp_path, "s3", "restore", "worker", *["open"] * is_open)
+    made = {each["spec"]["secretName"] for (kind, _), each in manifests.items() if kind == "Certificate"}
+    (settings,) = (each["data"] for each in manifests.values() if "TALLYSTICK_CLUSTER_ID" in each.get("data", ()))
+    assert (bool(made), settings.get("TALLYSTICK_INSECURE")) == ((False, "true") if is_open else (True, None))
+    for pod in (*pods(manifests).values(), pod_template(manifests["Deployment", "tallystick-worker"])):
+        (container,) = pod["spec"]["containers"]
+        secrets = {each["secret"]["secretName"] for each in pod["spec"]["volumes"] if "secret" in each}
+        assert secrets <= made and len(secrets) == (not is_open)
+        assert sum("_TLS_" in each["name"] for each in container["env"]) == (0 if is_open else 3)
+        assert {each["name"] for each in pod["spec"]["volumes"]} <= {each["name"] for each in container["volumeMounts"]}
+        assert any(each["name"] == "tls" for each in container["volumeMounts"]) != is_open
 
 
 def test_each_port_of_a_node_is_fixed_and_open_and_peer_ports_only_to_nodes(everything: Manifests) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tallystick import ops
 from tallystick_node.peers.limits import FORM_AFTER_S, JOIN_RETRY_S
-from tests.deploy.containers import WITHIN_S, Container, Network, connect, documented, load
+from tests.deploy.containers import ROOT, WITHIN_S, Container, Network, connect, documented, load
 from tests.deploy.kubernetes import Kubernetes, render_own
 from tests.wait import until_sync
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
 @pytest.fixture
 def empty(network: Network) -> Kubernetes:
-    return Kubernetes(network, render_own(network.folder))
+    return Kubernetes(network, render_own(network.folder, "open"))
 
 
 @pytest.fixture
@@ -127,12 +127,12 @@ def test_two_lost_volumes_form_nothing_and_the_third_is_restored(cluster: Kubern
     assert_all_have_the_data(cluster)
 
 
-def restore(cluster: Kubernetes, *components: str) -> None:
-    cluster.manifests = render_own(cluster.network.folder, *components, "restore", cluster_id="prod-2")
+def restore(cluster: Kubernetes, component: str = "open") -> None:
+    cluster.manifests = render_own(cluster.network.folder, "restore", component, cluster_id="prod-2")
     assert cluster.manifests["StatefulSet", "tallystick"]["spec"]["replicas"] == 0
     cluster.delete(*cluster.pods)
     cluster.run_job("Job", "tallystick-restore")
-    cluster.manifests = render_own(cluster.network.folder, *components, cluster_id="prod-2")
+    cluster.manifests = render_own(cluster.network.folder, component, cluster_id="prod-2")
     cluster.start(0, 1, 2)
     cluster.wait_ready()
 
@@ -221,7 +221,7 @@ def test_nodes_and_clients_keep_looking_up_a_missing_name(network: Network) -> N
 
 @pytest.mark.long
 def test_with_tls_a_backup_goes_to_s3_and_is_restored(network: Network) -> None:
-    cluster = Kubernetes(network, render_own(network.folder, "tls", "s3"))
+    cluster = Kubernetes(network, render_own(network.folder, "s3"))
     issue_certificates(cluster)
     s3 = Container(network, "s3", {}, {})
     s3.start("moto_server", "--host", s3.address, "--port", "9000")
@@ -234,12 +234,16 @@ def test_with_tls_a_backup_goes_to_s3_and_is_restored(network: Network) -> None:
 
     cluster.start(0, 1, 2)
     cluster.wait_ready()
-    cluster.pods[0].run("tallystick", "context", "create", "plan")
+    with pytest.raises(AssertionError, match="lacks the right"):
+        cluster.pods[0].run("tallystick", "context", "create", "plan")
+    as_operator(cluster, documented("kubernetes", "access apply").replace("deploy/", f"{ROOT}/deploy/"))
+    as_operator(cluster, "tallystick context create plan")
+    assert "leader" in cluster.exec_documented("tallystick status")
     cluster.pre_stop(0)
     assert "s3://agents/backups/prod-" in cluster.run_job("CronJob", "tallystick-backup")
     cluster.delete(0, 1, 2, volume=True)
-    restore(cluster, "tls", "s3")
-    assert "plan" in cluster.pods[2].run("tallystick", "context", "list")
+    restore(cluster, "s3")
+    assert "plan" in as_operator(cluster, "tallystick context list")
 
     cluster.start(7)  # the certificate does not name it
     until_sync(
@@ -248,6 +252,14 @@ def test_with_tls_a_backup_goes_to_s3_and_is_restored(network: Network) -> None:
         within_s=WITHIN_S,
     )
     assert "tallystick-7" not in cluster.pods[0].run("tallystick", "member", "list", "--json")
+
+
+def as_operator(cluster: Kubernetes, command: str) -> str:
+    mounts = {"/etc/tallystick": cluster.network.folder / "tallystick-operator-tls"}
+    files = {"ca": "ca.crt", "cert": "tls.crt", "key": "tls.key"}
+    variables = {f"TALLYSTICK_TLS_{name.upper()}": f"/etc/tallystick/{file}" for name, file in files.items()}
+    variables["TALLYSTICK_ENDPOINTS"] = "tallystick:7420"
+    return Container(cluster.network, "operator", variables, mounts).run(*shlex.split(command))
 
 
 def issue_certificates(cluster: Kubernetes) -> None:

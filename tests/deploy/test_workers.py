@@ -43,14 +43,29 @@ def compose_worker() -> dict[str, Any]:
 
 def with_workers(folder: Path, *, has_tls: bool = False) -> Manifests:
     """Render the reader's kustomization with the entries that the page adds."""
-    render_own(folder, *["tls"] * has_tls)
+    render_own(folder)
     file, page = folder / "prod" / "kustomization.yaml", (ROOT / "docs" / "operations" / "workers.md").read_text()
     own = yaml.safe_load(file.read_text())
     for key, entries in yaml.safe_load(re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)[0]).items():
         own[key] = own.get(key, []) + entries
-    own["components"] += ["../deploy/kubernetes/components/worker-tls"] * has_tls
+    own["components"] += ["../deploy/kubernetes/components/open"] * (not has_tls)
     file.write_text(yaml.safe_dump(own))
     return render(file.parent)
+
+
+def test_the_image_gets_the_project_without_its_secrets_and_stores(tmp_path: Path) -> None:
+    kept = ["flows.py", "requirements.txt", "env.py", "id_maker.py", "tls/ca.pem", "data/prices.json", "journal/a.py"]
+    by_name = [".env", "app/.env.local", "prod.env", "keys/master.key", "tls/client-a-key.pem", ".git/config"]
+    stores = ["any name/clients.lock", "any name/data/state.db", "dev/a/journal/1", "dev/a/state.db"]
+    by_content = ["tls/private.pem", "account.json", "id_ed25519"]
+    for name in (*kept, *by_name, *stores, *by_content):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"-----BEGIN {'EC PRIVATE KEY' if name in by_content else 'CERTIFICATE'}-----")
+    _, first, last = (ROOT / "deploy" / "worker.Dockerfile").read_text().replace("\\\n", "").split("\nFROM ")
+    (command,) = re.findall(r"^RUN (.*)", first, re.MULTILINE)
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    assert {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()} == set(kept)
+    assert re.findall(r"^COPY (\S+)", last, re.MULTILINE) == ["--from=project"]
 
 
 def test_each_supervisor_waits_30_seconds_longer_than_its_worker(tmp_path: Path) -> None:

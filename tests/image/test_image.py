@@ -98,8 +98,10 @@ def test_a_worker_runs_a_project_with_its_requirements_as_a_user(buildah: Builda
     (tmp_path / "requirements.txt").write_text("--no-index\n--find-links wheels\nhatchling\n")
     (tmp_path / "flows.py").write_text(_FLOWS)
     (tmp_path / "flows.py").chmod(0o600)
+    (tmp_path / ".env").write_text("KEY=secret\n")
     buildah("tag", "localhost/tallystick", "localhost/tallystick:local")
     dockerfile = ROOT / "deploy" / "worker.Dockerfile"
     buildah("build", "--isolation=chroot", "--pull-never", "-f", dockerfile, "-t", "tallystick-worker", tmp_path)
     buildah("from", "--name=worker", "--pull-never", "localhost/tallystick-worker")
     assert shell(buildah, _USE_A_WORKER, container="worker") == "10001 has hatchling\n"
+    assert ".env" not in shell(buildah, "ls -A /app", container="worker").split()

@@ -35,14 +35,19 @@ spec:
                 - configMapRef: {name: tallystick}
               env:
                 - {name: TALLYSTICK_ENDPOINTS, value: "tallystick:7420"}
+                - {name: TALLYSTICK_TLS_CA, value: /etc/tallystick/ca.crt}
+                - {name: TALLYSTICK_TLS_CERT, value: /etc/tallystick/tls.crt}
+                - {name: TALLYSTICK_TLS_KEY, value: /etc/tallystick/tls.key}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
               volumeMounts:
                 - {name: backups, mountPath: /var/backups/tallystick}
                 - {name: tmp, mountPath: /tmp}
+                - {name: tls, mountPath: /etc/tallystick, readOnly: true}
           volumes:
             - {name: backups, persistentVolumeClaim: {claimName: tallystick-backups}}
             - {name: tmp, emptyDir: {}}
+            - {name: tls, secret: {secretName: tallystick-backup-tls}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

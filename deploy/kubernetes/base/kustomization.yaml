@@ -1,9 +1,10 @@
-# Three nodes without TLS, and a daily backup: docs/operations/kubernetes.md
+# Three nodes with TLS and enforced access rules, and a daily backup: docs/operations/kubernetes.md
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: tallystick
 resources:
   - statefulset.yaml
+  - certificates.yaml
   - services.yaml
   - disruption-budget.yaml
   - network-policy.yaml
@@ -12,6 +13,6 @@ configMapGenerator:
   - name: tallystick
     literals:
       - TALLYSTICK_CLUSTER_ID=tallystick
-      - TALLYSTICK_INSECURE=true
+      - TALLYSTICK_ACCESS_ADMINS=operator
       - BACKUP_TARGET=/var/backups/tallystick
       - BACKUP_MAX_AGE=14d

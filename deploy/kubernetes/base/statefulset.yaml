@@ -78,6 +78,9 @@ spec:
             - {name: TALLYSTICK_HEALTH_ADDRESS, value: "0.0.0.0:7423"}
             - {name: TALLYSTICK_CLIENT_FRAMES_ADDRESS, value: "0.0.0.0:7424"}
             - {name: TALLYSTICK_PEER_FRAMES_ADDRESS, value: "0.0.0.0:7425"}
+            - {name: TALLYSTICK_TLS_CA, value: /etc/tallystick/ca.crt}
+            - {name: TALLYSTICK_TLS_CERT, value: /etc/tallystick/tls.crt}
+            - {name: TALLYSTICK_TLS_KEY, value: /etc/tallystick/tls.key}
             # Through the Service, a client's second connection could reach another pod.
             - {name: TALLYSTICK_ADVERTISE_CLIENT_FRAMES, value: "$(TALLYSTICK_NODE_ID).$(DOMAIN):7424"}
             # For the command line inside the pod.
@@ -112,8 +115,10 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/tallystick}
             - {name: tmp, mountPath: /tmp}
+            - {name: tls, mountPath: /etc/tallystick, readOnly: true}
       volumes:
         - {name: tmp, emptyDir: {}}
+        - {name: tls, secret: {secretName: tallystick-nodes-tls}}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -38,6 +38,10 @@ spec:
             - {name: SOURCE, value: $(BACKUP_TARGET)}
             # One of the first three pods. The claim below must be that of the same pod.
             - {name: POD, value: tallystick-0}
+            # As on the nodes, so that a backup without access rules gets those of a new cluster.
+            - {name: TALLYSTICK_TLS_CA, value: /etc/tallystick/ca.crt}
+            - {name: TALLYSTICK_TLS_CERT, value: /etc/tallystick/tls.crt}
+            - {name: TALLYSTICK_TLS_KEY, value: /etc/tallystick/tls.key}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
@@ -48,7 +52,9 @@ spec:
             - {name: data, mountPath: /var/lib/tallystick}
             - {name: backups, mountPath: /var/backups/tallystick}
             - {name: tmp, mountPath: /tmp}
+            - {name: tls, mountPath: /etc/tallystick, readOnly: true}
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: data-tallystick-0}}
         - {name: backups, persistentVolumeClaim: {claimName: tallystick-backups}}
         - {name: tmp, emptyDir: {}}
+        - {name: tls, secret: {secretName: tallystick-nodes-tls}}

@@ -37,6 +37,9 @@ spec:
             - secretRef: {name: tallystick-worker, optional: true}
           env:
             - {name: TALLYSTICK_ENDPOINTS, value: "tallystick:7420"}
+            - {name: TALLYSTICK_TLS_CA, value: /etc/tallystick/ca.crt}
+            - {name: TALLYSTICK_TLS_CERT, value: /etc/tallystick/tls.crt}
+            - {name: TALLYSTICK_TLS_KEY, value: /etc/tallystick/tls.key}
           ports:
             - {name: health, containerPort: 7423}
           # The port opens once your modules are imported.
@@ -55,5 +58,7 @@ spec:
             requests: {cpu: 500m, memory: 512Mi}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
+            - {name: tls, mountPath: /etc/tallystick, readOnly: true}
       volumes:
         - {name: tmp, emptyDir: {}}
+        - {name: tls, secret: {secretName: tallystick-worker-tls}}

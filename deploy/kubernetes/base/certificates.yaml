@@ -19,6 +19,8 @@ spec:
     - tallystick-5.node.tallystick
     - tallystick-6.node.tallystick
     - tallystick
+    # For kubectl port-forward.
+    - localhost
     # These contain the namespace, before "svc".
     - tallystick.tallystick.svc
     - "*.tallystick-nodes.tallystick.svc"
@@ -36,3 +38,17 @@ spec:
   usages: [digital signature, client auth]
   dnsNames:
     - backup.client.tallystick
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: tallystick-operator
+spec:
+  secretName: tallystick-operator-tls
+  issuerRef: {kind: Issuer, name: tallystick}
+  commonName: tallystick-operator
+  duration: 8760h
+  privateKey: {algorithm: ECDSA, size: 256}
+  usages: [digital signature, client auth]
+  dnsNames:
+    - operator.client.tallystick
