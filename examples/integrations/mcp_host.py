@@ -42,7 +42,7 @@ async def model(session: Client, agent: str) -> None:
 
 async def main() -> None:
     # The same as `tallystick mcp ...`, without depending on PATH.
-    arguments = ["-m", "tallystick_node.cli", "mcp", "--endpoints", str(FOLDER), "--write"]
+    arguments = ["-m", "tallystick_node.cli", "mcp", "--endpoints", str(FOLDER), "--write", "--answer"]
     server = StdioServerParameters(command=sys.executable, args=arguments)
     async with tallystick.connect(FOLDER) as client, asyncio.TaskGroup() as tasks:
         agent = client.agent(f"trips/{uuid.uuid4().hex[:8]}")

@@ -1,4 +1,4 @@
-"""One server with `--write` for most tests, since its start takes seconds. They use names of their own."""
+"""One server that offers all tools, for most tests, since its start takes seconds. They use names of their own."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def client(cluster):
 @pytest.fixture(scope="session")
 def host(cluster, client):
     options = ["-e", ",".join(cluster.endpoints), "-n", client.namespace, "--max-chars", str(MAX_CHARS)]
-    with start(*options, "--write") as started:
+    with start(*options, "--write", "--answer") as started:
         yield started
 
 

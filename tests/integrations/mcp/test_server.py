@@ -45,12 +45,23 @@ def test_without_write_nothing_can_be_changed(cluster, endpoints, namespace):
         tools = host.request("list_tools").tools
         assert len(tools) == 12 and not WRITING & {each.name for each in tools}
         for tool in WRITING:
-            with pytest.raises(MCPError, match="read-only"):
+            with pytest.raises(MCPError, match="--answer" if tool == "answer_question" else "read-only"):
                 host.call(tool, agent="a", operations=[{"op": "set", "path": "/n", "value": 2}])
         assert host.call("read_state", agent="a") == {"seq": 1, "value": {"n": 1}}
         assert [each["agent"] for each in host.call("list_agents")["agents"]] == ["a"]
         assert host.error("read_context", context="none")["error"] == "CONTEXT_NOT_FOUND"
         assert list(client.contexts()) == []
+
+
+@pytest.mark.parametrize(
+    ("flag", "offered"), [("--write", WRITING - {"answer_question"}), ("--answer", {"answer_question"})]
+)
+def test_writing_and_answering_each_need_their_own_flag(endpoints, namespace, flag, offered):
+    with start("-e", endpoints, "-n", namespace, flag) as host:
+        assert WRITING & {each.name for each in host.request("list_tools").tools} == offered
+        for tool in WRITING - offered:
+            with pytest.raises(MCPError, match="there is no tool"):
+                host.call(tool, id="q", answer=True)
 
 
 def test_every_name_has_an_address(cluster, endpoints, namespace):

@@ -92,4 +92,5 @@ async def answer_question(service: Service, given: AnswerQuestion) -> Record:
     return {"answered": given.id}
 
 
-TOOLS: Final = (Tool(list_questions), Tool(read_question), Tool(answer_question, writes=True, destroys=True))
+ANSWER: Final = Tool(answer_question, writes=True, destroys=True)
+TOOLS: Final = (Tool(list_questions), Tool(read_question), ANSWER)

@@ -23,7 +23,7 @@ from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.integrations.mcp import _contexts, _questions, _reads, _writes
 from tallystick.integrations.mcp._pages import text_of
 from tallystick.integrations.mcp._reads import ReadState, read_state
-from tallystick.integrations.mcp._tool import Record, Service, ToolError, arguments_record, error_record
+from tallystick.integrations.mcp._tool import Record, Service, Tool, ToolError, arguments_record, error_record
 
 DEFAULT_CHARS: Final = 20_000
 LEAST_CHARS: Final = 5000
@@ -44,7 +44,9 @@ _PAGE: Final = 100
 _SCHEME: Final = "tallystick://"
 
 
-def create_server(client: Client, *, write: bool = False, max_chars: int = DEFAULT_CHARS) -> Server[Any]:
+def create_server(
+    client: Client, *, write: bool = False, answer: bool = False, max_chars: int = DEFAULT_CHARS
+) -> Server[Any]:
     """Return an MCP server for the client's namespace, for any transport. It does not close the client.
 
     Example:
@@ -52,7 +54,8 @@ def create_server(client: Client, *, write: bool = False, max_chars: int = DEFAU
             await serve_stdio(create_server(client, write=True))
 
     Args:
-        write: also offer the tools that change data.
+        write: also offer the tools that change agents and contexts.
+        answer: also offer the tool that answers questions, which lets the model approve what is meant for people.
         max_chars: the largest result, in characters of JSON text; at least 5,000.
 
     Raises:
@@ -60,11 +63,13 @@ def create_server(client: Client, *, write: bool = False, max_chars: int = DEFAU
     """
     if max_chars < LEAST_CHARS:
         raise Invalid(f"max_chars must be at least {LEAST_CHARS}", metadata={"field": "max_chars"})
-    handlers = _Handlers(Service(client, max_chars - _FRAME_CHARS), write=write)
+    offered = [tool for tool in _TOOLS if (answer if tool is _questions.ANSWER else write or not tool.writes)]
+    handlers = _Handlers(Service(client, max_chars - _FRAME_CHARS), offered)
+    mode = "" if write or answer else ", and is read-only"
     return Server(
         "tallystick",
         version=__version__,
-        instructions=_INSTRUCTIONS.format(namespace=client.namespace, mode="" if write else ", and is read-only"),
+        instructions=_INSTRUCTIONS.format(namespace=client.namespace, mode=mode),
         on_list_tools=handlers.list_tools,
         on_call_tool=handlers.call_tool,
         on_list_resources=handlers.list_resources,
@@ -85,9 +90,9 @@ async def serve_stdio(server: Server[Any]) -> None:
 
 
 class _Handlers:
-    def __init__(self, service: Service, *, write: bool) -> None:
+    def __init__(self, service: Service, tools: list[Tool]) -> None:
         self._service = service
-        self._tools = {tool.name: tool for tool in _TOOLS if write or not tool.writes}
+        self._tools = {tool.name: tool for tool in tools}
 
     async def list_tools(self, _context: object, _params: object) -> types.ListToolsResult:
         return types.ListToolsResult(tools=[tool.listed() for tool in self._tools.values()])
@@ -95,8 +100,11 @@ class _Handlers:
     async def call_tool(self, _context: object, params: types.CallToolRequestParams) -> types.CallToolResult:
         tool = self._tools.get(params.name)
         if tool is None:
-            is_hidden = any(each.name == params.name for each in _TOOLS)
-            why = "the server is read-only; the user can start it with --write" if is_hidden else "see tools/list"
+            why = "see tools/list"
+            if params.name == _questions.ANSWER.name:
+                why = "questions are for people, unless the user starts the server with --answer"
+            elif any(each.name == params.name for each in _TOOLS):
+                why = "agents and contexts are read-only; the user can start the server with --write"
             raise MCPError(types.INVALID_PARAMS, f"there is no tool {params.name!r:.100}: {why}")
         try:
             return _result(await tool.run(self._service, tool.arguments.model_validate(params.arguments or {})))
