@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from tallystick._os.private_files import make_private_folder
+from tallystick._os.private_files import ignore_in_git, make_private_folder
 from tallystick._os.system import IS_WINDOWS, SOCKET_PATH_BYTES
 from tallystick.errors import Invalid, Reason
 
@@ -77,6 +77,7 @@ def prepare_folder(folder: Path) -> None:
     if others and others != ["lost+found"] and not is_store(folder):
         raise refused(folder, f"{folder} is no store, but contains {others[0]}: name a new or an empty folder")
     (folder / CLIENTS_NAME).touch(mode=0o600)  # the first file, by which other programs recognize the store
+    ignore_in_git(folder)
 
 
 def refused(folder: Path, problem: str) -> Invalid:

@@ -37,6 +37,26 @@ def make_private_folder(folder: Path) -> None:
             sync_folder(folder.parent)
 
 
+def ignore_in_git(folder: Path) -> None:
+    """Keep git from adding the files of a folder, unless it has a `.gitignore` already. A full disk is no error."""
+    path = folder / ".gitignore"
+    if os.path.lexists(path):
+        return
+    try:
+        with open_private(path, "wb") as file:
+            file.write(b"# Tallystick keeps data or keys here, which don't belong in a repository.\n*\n")
+    except OSError:
+        with contextlib.suppress(OSError):
+            path.unlink()  # so that the next call tries again
+
+
+def make_ignored_folder(folder: Path) -> None:
+    """Create a private folder that git ignores. One that exists may hold other files, so it stays as it is."""
+    if not folder.is_dir():
+        make_private_folder(folder)
+        ignore_in_git(folder)
+
+
 def open_private(path: Path, mode: Literal["wb", "ab"]) -> BufferedWriter:
     """Open a file for writing. Only its owner may read a new one."""
     return open(path, mode, opener=lambda name, flags: os.open(name, flags, 0o600))

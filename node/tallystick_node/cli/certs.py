@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from tallystick._encryption.pem import read_pem
+from tallystick._os.private_files import make_ignored_folder
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.parsers import read_node_id
 
@@ -107,7 +108,7 @@ def certs(
     if not admins and not (folder / "ca.pem").exists():
         admins = ("admin",)
     subjects |= {f"client-{name}": client_subject(name) for name in (*admins, *clients)}
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_ignored_folder(folder)
     authority = _authority(folder)
     for stem, subject in subjects.items():
         _issue_once(folder, stem, authority, subject, days)

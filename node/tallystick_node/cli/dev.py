@@ -16,6 +16,7 @@ import click
 from rich.text import Text
 
 import tallystick
+from tallystick._os.private_files import make_ignored_folder
 from tallystick._util.printable import printable
 from tallystick_node.cli import child_nodes
 from tallystick_node.cli.child_nodes import ChildNode, LocalNode
@@ -73,6 +74,7 @@ def dev(count: int, data: Path, port: int, backup: Path | None, verbose: bool) -
     _check_folders(data, nodes, is_new=backup is not None)
     cluster_id = _cluster_id(nodes)
     with _ports_held(nodes):
+        make_ignored_folder(data)
         if backup is not None:
             from tallystick_node.cli.store_folder import restore_nodes
 

@@ -18,6 +18,7 @@ import click
 
 from tallystick._encryption.keys import new_key_text
 from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
+from tallystick._os.private_files import make_ignored_folder
 from tallystick._os.system import sync_file, sync_folder
 from tallystick._util.printable import one_line
 from tallystick_node.cli.errors import CliError, ExitCode, Group
@@ -90,7 +91,7 @@ def new(folder: Path, only: str | None) -> None:
                 ExitCode.REFUSED,
                 "Name another folder.",
             )
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_ignored_folder(folder)
     for name, content in contents.items():
         with os.fdopen(os.open(folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(content)

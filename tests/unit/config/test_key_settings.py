@@ -63,7 +63,7 @@ def test_new_keys_are_private_are_the_settings_that_are_printed_and_are_never_ov
     folder = tmp_path / 'my "keys"'
     made = CliRunner().invoke(main, ["keys", "new", str(folder)])
     files = {path.name: path.read_text() for path in folder.iterdir()}
-    assert sorted(files) == ["master.key", "recovery.key", "recovery.pub"]
+    assert sorted(files) == [".gitignore", "master.key", "recovery.key", "recovery.pub"]
     assert {path.stat().st_mode & 0o777 for path in folder.iterdir()} == {0o600}
     assert files["master.key"].strip() not in made.output
     (tmp_path / "node.toml").write_text("\n".join(line for line in made.output.splitlines() if " = " in line))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from tallystick._folder.files import (
     folder_from,
@@ -16,6 +18,7 @@ from tallystick._folder.files import (
 )
 from tallystick._os.system import SOCKET_PATH_BYTES
 from tallystick.errors import Invalid, Reason
+from tallystick_node.cli import main
 
 
 @pytest.mark.parametrize(
@@ -48,6 +51,25 @@ def test_a_new_folder_is_the_users_alone(tmp_path: Path) -> None:
     prepare_folder(folder)
     assert folder.stat().st_mode & 0o777 == 0o700
     assert is_store(folder)
+
+
+@pytest.mark.slow
+def test_git_adds_no_file_of_a_store_or_of_new_keys(tmp_path: Path) -> None:
+    (tmp_path / "agent.py").touch()
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old" / "clients.lock").touch()
+    for name in ("new", "old"):
+        prepare_folder(tmp_path / name)
+    for words in (["certs", "certs"], ["keys", "new", "keys"]):
+        assert CliRunner().invoke(main, [*words[:-1], str(tmp_path / words[-1])]).exit_code == 0
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    assert subprocess.check_output(["git", "status", "--porcelain"], cwd=tmp_path, text=True) == "?? agent.py\n"
+
+
+def test_the_users_own_gitignore_stays(tmp_path: Path) -> None:
+    (tmp_path / ".gitignore").write_text("*.lock\n")
+    prepare_folder(tmp_path)
+    assert (tmp_path / ".gitignore").read_text() == "*.lock\n"
 
 
 def test_a_folder_with_other_files_is_refused(tmp_path: Path) -> None:
