@@ -51,6 +51,10 @@ only a few settings, which [the guide to deployment](../operations/deploy.md#con
 
 To give a list in a variable, separate its items with spaces or commas. A text without commas is split at its spaces, so
 if an item contains a space, use commas, write a list in the file, or repeat the flag for each item.
+
+A node refuses to start if a `TALLYSTICK_` variable resembles the name of a setting, or seems meant to encrypt it, such
+as `TALLYSTICK_MASTER_KEY`. It accepts the variables of clients and those that Kubernetes sets for Services, and logs
+the names of any others as `unknown_variables`.
 """
 
 _EVENTS_HEAD: Final = """# Log events

@@ -17,6 +17,9 @@ KEY_VARIABLE: Final = "TALLYSTICK_STORE_KEY"
 OLD_KEY_VARIABLE: Final = "TALLYSTICK_STORE_OLD_KEY"
 RECOVERY_VARIABLE: Final = "TALLYSTICK_STORE_RECOVERY_KEY"
 
+_ALIKE: Final = 0.75
+"""Minimum similarity (`difflib` ratio) of a misspelt name to that of the key, both without their prefix."""
+
 NO_KEY: Final = f"is encrypted, but no key is given: pass store_key to connect, or set {KEY_VARIABLE}"
 OTHER_KEY: Final = f"is encrypted with another key: pass that one as store_key to connect, or set {KEY_VARIABLE} to it"
 
@@ -80,18 +83,42 @@ def wrong_key(path: Path, problem: str, advice: str | None = None) -> Denied:
 
 
 def has_store_keys(key: object, old: object) -> bool:
-    """Return whether `store_keys_of` has anything to read, in these arguments or in the variables."""
-    return key is not None or old is not None or KEY_VARIABLE in os.environ or OLD_KEY_VARIABLE in os.environ
+    """Return whether `store_keys_of` has anything to read, in these arguments or in the variables. Raises as it."""
+    return key is not None or old is not None or key_from_environment() is not None or OLD_KEY_VARIABLE in os.environ
+
+
+def key_from_environment() -> str | None:
+    """Return the text of the variable with the store key, or None if it is not set.
+
+    Raises:
+        Invalid: it is not set, but one with a similar name is, so stores would be plain by mistake.
+    """
+    if (key := os.environ.get(KEY_VARIABLE)) is not None:
+        return key
+    for name in os.environ:
+        prefix, _, rest = name.upper().partition("_")
+        if prefix == "TALLYSTICK" and name != OLD_KEY_VARIABLE and os.environ[name] and _resembles_key(rest):
+            problem = f"{name} is not a variable of Tallystick; did you mean {KEY_VARIABLE}? Rename it, or remove it"
+            raise Invalid(problem, metadata={"field": "store_key"})
+    return None
+
+
+def _resembles_key(name: str) -> bool:
+    if "KEY" not in name and "STOR" not in name:
+        return False
+    import difflib  # Few programs get here, and each one waits for the imports of this module.
+
+    return name == "KEY" or difflib.SequenceMatcher(None, name, "STORE_KEY").ratio() >= _ALIKE
 
 
 def store_keys_of(key: str | bytes | None = None, old: str | bytes | None = None) -> StoreKeys:
     """Return the keys of these arguments, or else of the variables.
 
     Raises:
-        Invalid: one is not a key, or only the old one is given. The message contains nothing of them.
+        Invalid: one is not a key, only the old one is given, or the variable is misspelt. The message contains no key.
     """
     # An empty variable is refused: a secret that failed to load must not lead to plain files.
-    key_name, key = ("store_key", key) if key is not None else (KEY_VARIABLE, os.environ.get(KEY_VARIABLE))
+    key_name, key = ("store_key", key) if key is not None else (KEY_VARIABLE, key_from_environment())
     old_name, old = ("store_old_key", old) if old is not None else (OLD_KEY_VARIABLE, os.environ.get(OLD_KEY_VARIABLE))
     if key is None and old:
         problem = f'{old_name} needs store_key or {KEY_VARIABLE} too: the new key, or "{PLAIN}" to decrypt'

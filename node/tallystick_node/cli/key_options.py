@@ -14,7 +14,7 @@ import click
 
 from tallystick._encryption.keys import parse_key
 from tallystick._encryption.pem import is_encrypted, read_pem
-from tallystick._encryption.store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN
+from tallystick._encryption.store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN, key_from_environment
 from tallystick._folder.files import data_folder_of
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.storage_access import master_key, storage_failures
@@ -88,7 +88,7 @@ def data_folder(folder: Path) -> Path:
 
 def store_key(variable: str = KEY_VARIABLE) -> list[MasterKey]:
     """Return the key that a variable has for stores in folders, if any. Raises `KeyUnavailableError`."""
-    given = os.environ.get(variable)
+    given = key_from_environment() if variable == KEY_VARIABLE else os.environ.get(variable)
     if given is None or given == PLAIN or (not given and variable != KEY_VARIABLE):
         return []
     try:

@@ -1,7 +1,8 @@
 """Reads environment variables: removes quotes around values, and detects misspelled names of settings.
 
 Other programs use variables with the same prefix, for example the command line and Kubernetes. So an unknown variable
-is an error only if its name resembles that of a setting; the node logs the names of the others.
+is an error only if its name resembles that of a setting, or if it seems meant to encrypt the node. The
+node logs the names of the others.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
-from tallystick_node.config.settings import ENVIRONMENT_PREFIX, SETTINGS
+from tallystick_node.config.settings import ENCRYPTION_KEY, ENVIRONMENT_PREFIX, SETTINGS
 from tallystick_node.config.values import ConfigError
 
 TEST_MACHINE: Final = "TALLYSTICK_TEST_MACHINE"
@@ -25,6 +26,9 @@ _OF_CLIENTS: Final = frozenset(
     ("ACTOR", "COMPLETE", "CONFIG", "ENDPOINTS", "NAMESPACE", "TIMEOUT", "TOKEN_FILE", "TRANSPORT")
 ) | {"RECOVERY_PASSPHRASE", "STORE_KEY", "STORE_OLD_KEY", "STORE_RECOVERY_KEY"}
 """Variables of the command line."""
+
+_OF_ENCRYPTION: Final = re.compile(r"CRYPT|MASTER.?KEY|^(ENC|DATA|DISK)?.?KEY(.?FILE)?$")
+"""Names that people may guess for `encryption_key`."""
 
 _OF_EXAMPLES: Final = "TALLYSTICK_COMMAND"
 
@@ -90,7 +94,9 @@ def _most_similar(rest: str) -> str | None:
         names[setting.variable[len(ENVIRONMENT_PREFIX) :]] = setting.variable
         names[setting.flag.removeprefix("--").upper().replace("-", "_")] = setting.variable
     near = difflib.get_close_matches(word, names, n=1, cutoff=_ALIKE)
-    return names[near[0]] if near else None
+    if near:
+        return names[near[0]]
+    return ENCRYPTION_KEY.variable if _OF_ENCRYPTION.search(word) else None
 
 
 def _unquoted(name: str, value: str, *, may_refuse: bool) -> str:

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 import tallystick
-from tallystick import ops
+from tallystick import connect, ops
 from tallystick._encryption import sqlcipher
 from tallystick._encryption.keys import new_key_text
 from tallystick._encryption.store_keys import NO_KEYS, StoreKeys, store_keys_of
@@ -27,6 +27,7 @@ from tallystick.contexts import sqlite_store
 from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.errors import Conflict, Corrupt, Denied, Invalid, Overloaded, Reason
 from tallystick.outbox.storage import OutboxStorage
+from tallystick_node.config.settings import SETTINGS
 from tests.cluster.harness.planted import contains, contents, files_with, new_secret
 
 A, B = os.urandom(32), os.urandom(32)
@@ -238,6 +239,24 @@ def test_arguments_come_before_variables(monkeypatch):
     monkeypatch.delenv("TALLYSTICK_STORE_KEY")
     with pytest.raises(Invalid, match="needs store_key"):
         store_keys_of(None, A)
+
+
+@pytest.mark.parametrize(
+    "name", ["STOREKEY", "STORE_KEYS", "STORE_KYE", "STORAGE_KEY", "STORE_KEY_FILE", "store_key", "KEY"]
+)
+def test_a_misspelt_variable_is_refused_before_a_folder_is_made(name, monkeypatch, tmp_path):
+    monkeypatch.setenv(f"TALLYSTICK_{name}", A.hex())
+    with pytest.raises(Invalid, match=f"TALLYSTICK_{name} ") as refused:
+        connect(tmp_path / "agents")
+    assert A.hex() not in str(refused.value) and not (tmp_path / "agents").exists()
+    assert [store_keys_of(given).key for given in (B, "plain")] == [B, None]
+
+
+def test_other_variables_are_no_misspelt_key(monkeypatch):
+    others = ("STORE", "STORE_DIR", "STORE_PORT", "STORE_SERVICE_HOST", "STORE_RECOVERY_KEY", "API_KEY")
+    for name in (*(f"TALLYSTICK_{each}" for each in others), *(each.variable for each in SETTINGS)):
+        monkeypatch.setenv(name, "x")
+    assert store_keys_of() is NO_KEYS
 
 
 def test_the_key_is_in_no_text_and_no_pickle(tmp_path):

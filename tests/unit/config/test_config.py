@@ -124,6 +124,11 @@ def test_an_empty_variable_is_not_set_and_the_clients_variables_are_no_business_
         ("TALLYSTICK_PEER_ADDR", "TALLYSTICK_PEER_ADDRESS"),
         ("TALLYSTICK_HEARTBEAT", "TALLYSTICK_HEARTBEAT_S"),
         ("TALLYSTICK_TLS-CERT", "TALLYSTICK_TLS_CERT"),
+        ("TALLYSTICK_ENCRYPTON_KEY", "TALLYSTICK_ENCRYPTION_KEY"),
+        ("TALLYSTICK_MASTER_KEY", "TALLYSTICK_ENCRYPTION_KEY"),
+        ("TALLYSTICK_ENC_KEY", "TALLYSTICK_ENCRYPTION_KEY"),
+        ("TALLYSTICK_ENCRYPT", "TALLYSTICK_ENCRYPTION_KEY"),
+        ("TALLYSTICK_KEY", "TALLYSTICK_ENCRYPTION_KEY"),
         ("tallystick_members", "TALLYSTICK_MEMBERS"),
     ],
 )
@@ -137,7 +142,7 @@ def test_a_variable_that_is_almost_a_setting_is_refused(variable: str, meant: st
 def services_of_kubernetes() -> dict[str, str]:
     """The variables of a pod beside Services named `tallystick`, and `tallystick-` with the names of ports."""
     found: dict[str, str] = {}
-    for service in ("", "CLIENT_", "PEER_", "HTTP_", "MEMBERS_", "ARCHIVE_", "LOG_LEVEL_"):
+    for service in ("", "CLIENT_", "PEER_", "HTTP_", "MEMBERS_", "ARCHIVE_", "LOG_LEVEL_", "ENCRYPTED_"):
         of = f"TALLYSTICK_{service}"
         found |= {f"{of}SERVICE_HOST": "10.0.0.1", f"{of}SERVICE_PORT": "7420", f"{of}SERVICE_PORT_CLIENT": "7420"}
         found |= {f"{of}PORT": "tcp://10.0.0.1:7420", f"{of}PORT_7420_TCP": "tcp://10.0.0.1:7420"}
