@@ -311,7 +311,7 @@ def is_pause_asked(client, agent):
 
 
 @pytest.mark.long
-def test_a_read_only_console_offers_only_the_export_and_warns_that_it_is_plain(browser, guarded):
+def test_a_read_only_console_offers_only_the_export_and_refuses_a_plain_one(browser, guarded):
     admin, options = guarded
     agent = admin.agent("ann/idle")
     agent.steps.begin("pay")
@@ -327,5 +327,7 @@ def test_a_read_only_console_offers_only_the_export_and_warns_that_it_is_plain(b
         assert not {"Answer", "Settle", "Pause"} & set(
             page.evaluate("Object.values(mounted_app.elements).map(each => each.props?.label)")
         )  # nor hidden ones
-        expect(begin(page, "Export")).to_contain_text("The cluster is encrypted, but ann-idle.tallylog is not")
+        dialog = begin(page, "Export")
+        expect(dialog).to_contain_text("--plain-exports")
+        expect(button(dialog, "Download")).to_have_count(0)
         tab.screenshots("export")

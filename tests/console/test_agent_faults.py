@@ -50,7 +50,7 @@ def guarded(browser, tmp_path_factory):
         rules = admin.access.get()
         document = rules.document | {"mode": "enforce", "grants": rules.document["grants"] + grants}
         admin.access.set(document, expected=rules.revision)
-        options = ("-n", "crm", "--tls-ca", cluster.ca_file, "--token-file", token, "--timeout", 2)
+        options = ("-n", "crm", "--tls-ca", cluster.ca_file, "--token-file", token, "--timeout", 2, "--plain-exports")
         with Console(cluster.token_endpoint("a"), *options) as console, Tab(browser, console) as tab:
             yield cluster, admin, tab
             assert "Traceback" not in console.errors()

@@ -15,8 +15,8 @@ import orjson
 
 from tallystick._model.json import JSON, dumps
 from tallystick._model.log import Checkpoint, DecidedMutation
-from tallystick._model.status import EndpointStatus
-from tallystick.errors import Compacted, Corrupt, TallystickError
+from tallystick._model.status import EndpointStatus, NodeStatus
+from tallystick.errors import Compacted, Corrupt, Denied
 from tallystick.history.agent_like import AgentLike as Agent  # the name that the reference shows
 from tallystick.history.export_format import (
     BASED_VERSION,
@@ -64,13 +64,21 @@ async def export(agent: Agent, *, sign: Sign | None = None, timeout_s: float | N
     yield _line({"end": _end(chain, mutations, checkpoints, running.digest(), sign)})
 
 
-async def is_cluster_encrypted(statuses: Callable[..., Awaitable[Sequence[EndpointStatus]]]) -> bool:
-    """Return whether a node says within a second that it encrypts its data, so that a plain export needs a warning."""
+async def why_not_plain(
+    statuses: Callable[..., Awaitable[Sequence[EndpointStatus]]], status: Callable[[], Awaitable[NodeStatus]]
+) -> str | None:
+    """Return why a plain export needs the user's consent, or None if the nodes say that they don't encrypt their data.
+
+    The arguments are the client's methods of the same names.
+
+    Raises:
+        Unavailable: no node answers.
+    """
     try:
-        answers = await statuses(timeout_s=_STATUS_S)
-    except TallystickError:
-        return False
-    return any(each.status is not None and each.status.encryption != "off" for each in answers)
+        found = [each.status for each in await statuses(timeout_s=_STATUS_S) if each.status] or [await status()]
+    except Denied:
+        return "the data may be encrypted, which only a caller with the right `status` can see"
+    return "the data is encrypted" if any(each.encryption != "off" for each in found) else None
 
 
 async def _base(agent: Agent, timeout_s: float | None) -> ExportedBase | None:

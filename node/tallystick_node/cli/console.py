@@ -28,8 +28,11 @@ _HOST: Final = "127.0.0.1"
 @click.option("--no-open", is_flag=True, help="Only print the link; open no browser.")
 @click.option("--actor", default="console", show_default=True, help="Author of writes.")
 @click.option("--read-only", is_flag=True, help="Offer no action that writes.")
+@click.option("--plain-exports", is_flag=True, help="Offer plain exports even if the cluster or store is encrypted.")
 @connection_options
-def console(connection: Connection, port: int, actor: str, *, no_open: bool, read_only: bool) -> None:
+def console(
+    connection: Connection, port: int, actor: str, *, no_open: bool, read_only: bool, plain_exports: bool
+) -> None:
     """Open a local web page with agents, questions, contexts and nodes.
 
     The console runs until you press Ctrl-C, and has the same rights as this command. Anyone on this machine who has the
@@ -44,7 +47,11 @@ def console(connection: Connection, port: int, actor: str, *, no_open: bool, rea
             "`console` needs the extra [console]", ExitCode.REFUSED, f"To install it, {install_advice('console')}."
         )
     with _listen(port) as listener:
-        asyncio.run(_serve(connection, listener, actor, open_browser=not no_open, read_only=read_only))
+        asyncio.run(
+            _serve(
+                connection, listener, actor, open_browser=not no_open, read_only=read_only, plain_exports=plain_exports
+            )
+        )
 
 
 for _option in console.params:
@@ -64,7 +71,13 @@ def _listen(port: int) -> socket.socket:
 
 
 async def _serve(
-    connection: Connection, listener: socket.socket, actor: str, *, open_browser: bool, read_only: bool
+    connection: Connection,
+    listener: socket.socket,
+    actor: str,
+    *,
+    open_browser: bool,
+    read_only: bool,
+    plain_exports: bool,
 ) -> None:
     from tallystick_node.console.clients import Clients
 
@@ -78,7 +91,9 @@ async def _serve(
         from tallystick_node.console.server import serve
         from tallystick_node.console.view import Settings
 
-        settings = Settings(connection.endpoints, connection.namespace, actor, read_only, connection.tls is not None)
+        settings = Settings(
+            connection.endpoints, connection.namespace, actor, read_only, connection.tls is not None, plain_exports
+        )
         check = asyncio.create_task(_prepare(clients.acquire(connection.namespace)))
         try:
             await serve(listener, clients, settings, announce, open_browser=open_browser)

@@ -42,6 +42,7 @@ class Settings:
     actor: str
     read_only: bool
     has_tls: bool = False
+    plain_exports: bool = False
 
 
 class View:

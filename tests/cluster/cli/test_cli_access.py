@@ -126,6 +126,29 @@ async def test_wrong_arguments_change_nothing(cluster, words, said):
     assert await shown(cluster) == before
 
 
+async def test_a_caller_who_cannot_see_the_encryption_exports_plain_data_only_on_request(cluster, tmp_path):
+    await access(cluster, "grant", "ann", "read", "demo")
+    cert, key = cluster.certificate("ann")
+    tls = ["--tls-ca", cluster.certs / "ca.pem", "--tls-cert", cert, "--tls-key", key]
+    export = [
+        "agent",
+        "export",
+        "old",
+        tmp_path / "log",
+        "--overwrite",
+        "-n",
+        "demo",
+        "-e",
+        cluster.endpoint("a"),
+        *tls,
+    ]
+    assert "--plain" in (await run(*export, code=1)).stderr and not (tmp_path / "log").exists()
+    await run(*export, "--plain", "--encryption-key=env:KEY", code=2)
+    await run(*export, "--plain")
+    await access(cluster, "grant", "ann", "status")
+    await run(*export)
+
+
 async def test_check_answers_as_the_rules_do(cluster):
     await access(cluster, "grant", "*", "read,write", "crm", "--agent", "{me}/*", "--context", "plan")
     await access(cluster, "grant", "group:ops", "operate")

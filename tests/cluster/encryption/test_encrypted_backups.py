@@ -98,7 +98,10 @@ async def test_nothing_that_leaves_an_encrypted_node_is_plain(tmp_path, keys, s3
         assert said["encrypted"] and said["removed"] == [str(expired)]
         await cli("backup", url(s3, "backups"), "--require-encryption", *at)
         assert not (await cli("agent", "export", "planner", out / "log", f"--recovery-key={keys.public}", *at)).stderr
-        assert "is not" in (await cli("agent", "export", "planner", tmp_path / "log", *at)).stderr
+        await cli("agent", "export", "planner", tmp_path / "log", *at, code=1)
+        assert not (tmp_path / "log").exists()
+        await cli("agent", "export", "planner", tmp_path / "log", "--plain", *at)
+        assert files_with(secret, tmp_path / "log")
         await check_older_callers_are_refused(cluster)
         cluster.kill("a")
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tallystick._util.printable import one_line
-from tallystick.history.export import export, is_cluster_encrypted
+from tallystick.history.export import export, why_not_plain
 from tallystick.history.export_format import Sign
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
@@ -20,7 +20,6 @@ from tallystick_node.cli.output import size, write_json
 from tallystick_node.cli.whole_file import replacing
 
 if TYPE_CHECKING:
-    from tallystick import Client
     from tallystick_node.storage.encryption.encrypted_file import Encryptor
 
 _REPORT_EVERY_BYTES = 1024 * 1024
@@ -68,6 +67,7 @@ def _encryptor(encryption_key: str | None, recovery_file: str | None) -> Encrypt
     envvar="TALLYSTICK_RECOVERY_KEY",
     help="Encrypt the file with this recovery key. Its public half is enough.",
 )
+@click.option("--plain", is_flag=True, help="Write a plain file even if the cluster or store is encrypted.")
 @click.option("--overwrite", is_flag=True, help="Overwrite the file if it exists.")
 @branch_option
 @connection_options
@@ -80,17 +80,24 @@ def export_log(
     *,
     encryption_key: str | None,
     recovery_file: str | None,
+    plain: bool,
     overwrite: bool,
 ) -> None:
     """Export an agent's log to a file.
 
-    `tallystick verify export` can check the file without a cluster. FILE appears only when it is complete. It is not
-    encrypted unless you give a key, even if the cluster is encrypted.
+    `tallystick verify export` can check the file without a cluster. FILE appears only when it is complete. It is
+    encrypted if you give a key. Without a key, you need --plain if the data is encrypted, or if you lack the right
+    `status` to find that out.
     """
     if file.exists() and not overwrite:
         raise CliError(f"{file} exists", ExitCode.REFUSED, "Choose another name, or add --overwrite.")
     sign = _load_sign(key) if key is not None else None
     is_plain = encryption_key is None and recovery_file is None
+    if plain and not is_plain:
+        advice = "Remove --plain, or the key from the options and from the environment."
+        raise CliError("--plain is given together with a key", ExitCode.USAGE, advice)
+    if is_plain and not plain:
+        asyncio.run(_check_is_plain(connection))
     encryptor = None if is_plain else _encryptor(encryption_key, recovery_file)
     lines = asyncio.run(_export(connection, name, branch, file, sign, encryptor))
     size_bytes = file.stat().st_size
@@ -116,14 +123,13 @@ async def _export(
                 if sys.stderr.isatty() and size_bytes - reported_bytes > _REPORT_EVERY_BYTES:
                     reported_bytes = size_bytes
                     click.echo(f"\r\x1b[K{size(size_bytes)}", err=True, nl=False)
-            if encryptor is None:
-                await _warn_if_encrypted(client, file)
-            else:
+            if encryptor is not None:
                 out.write(encryptor.finish())
     return lines
 
 
-async def _warn_if_encrypted(client: Client, file: Path) -> None:
-    if await is_cluster_encrypted(client.statuses):
-        warning = f"The cluster is encrypted, but {file} is not: --recovery-key or --encryption-key encrypts it."
-        click.echo(one_line(warning), err=True)
+async def _check_is_plain(connection: Connection) -> None:
+    async with connection.open() as client:
+        if why := await why_not_plain(client.statuses, client.status):
+            advice = "Encrypt it with --recovery-key or --encryption-key, or add --plain."
+            raise CliError(f"the export would be plain, but {why}", ExitCode.REFUSED, advice)

@@ -8,7 +8,7 @@ from typing import Final
 from nicegui import ui
 
 from tallystick import JSON, Agent, Consistency, StateDigest, Step, StepStatus, Undecided
-from tallystick.history.export import is_cluster_encrypted
+from tallystick.history.export import why_not_plain
 from tallystick.runs.step_values import SETTLED, StepError
 from tallystick_node.console import formats, paths
 from tallystick_node.console.actions import downloads
@@ -67,15 +67,18 @@ async def export(agent: Agent, dialog: ActionDialog) -> str:
     """Download the log."""
     dialog.title(f"Export {name_of(agent)}?")
     await agent.state_digest()  # an error shows here, and not as a failed download
-    name = downloads.file_name(agent)
+    name, client = downloads.file_name(agent), dialog.view.client
+    why = await why_not_plain(client.statuses, client.status)
+    if why and not dialog.view.settings.plain_exports:
+        raise NotSent(
+            f"The export would be plain, but {why}. Use `tallystick agent export` with --recovery-key or "
+            "--encryption-key, or start the console with --plain-exports."
+        )
     text(f"Downloads the retained log with its checkpoints as {name}, unsigned and without payloads.")
     muted("This command checks it without a cluster:")
     text(f"tallystick verify export {name}", mono=True).classes("ts-quote")
-    if await is_cluster_encrypted(dialog.view.client.statuses):
-        text(
-            f"The cluster is encrypted, but {name} is not: `tallystick agent export` with --recovery-key or "
-            "--encryption-key encrypts it."
-        ).classes("ts-notice")
+    if why:
+        text(f"{name} is plain, although {why}.").classes("ts-notice")
 
     async def send() -> int:
         dialog.set_status("Downloading. It continues if you close this dialog.", may_close=True)
