@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from tallystick._model.causality import ObservedContext as ObservedContext
     from tallystick._model.causality import ObservedLog as ObservedLog
     from tallystick._model.cursor import Cursor as Cursor
+    from tallystick._model.divergence import Divergence as Divergence
     from tallystick._model.events import BranchDeletedEvent as BranchDeletedEvent
     from tallystick._model.events import CheckpointDeletedEvent as CheckpointDeletedEvent
     from tallystick._model.events import CheckpointEvent as CheckpointEvent
@@ -177,6 +178,7 @@ if TYPE_CHECKING:
     from tallystick.runs.pause import Pause as Pause
     from tallystick.runs.questions import Question as Question
     from tallystick.runs.retry import GiveUp as GiveUp
+    from tallystick.runs.step_decorator import model_call as model_call
     from tallystick.runs.step_decorator import step as step
     from tallystick.runs.step_values import Happened as Happened
     from tallystick.runs.step_values import Step as Step
@@ -214,6 +216,7 @@ _EXPORTS: Final = (
     ("tallystick._client", "Client"),
     ("tallystick._cluster.members", "Members"),
     ("tallystick._connect", "connect"),
+    ("tallystick._model.divergence", "Divergence"),
     ("tallystick._model.causality", "CausalRelation ChangedContext ChangedLog ChangeKind Changes Comparison Evidence"),
     ("tallystick._model.causality", "LogPoint Observed ObservedContext ObservedLog"),
     ("tallystick._model.cursor", "Cursor"),
@@ -248,7 +251,7 @@ _EXPORTS: Final = (
     ("tallystick.payloads.values", "PayloadInfo PayloadProgress"),
     ("tallystick.retention", "CompactedLog RetainedLog Retention RetentionHeld RetentionHold RetentionInfo"),
     ("tallystick.retention", "RetentionPlan RetentionPolicy"),
-    ("tallystick.runs.step_decorator", "step"),
+    ("tallystick.runs.step_decorator", "model_call step"),
     ("tallystick.runs.pause", "Pause"),
     ("tallystick.runs.questions", "Question"),
     ("tallystick.runs.http_errors", "is_transient"),

@@ -644,7 +644,7 @@ class Client:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
-            strict: Treat all these workflows as if they had `strict=True`.
+            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
@@ -958,7 +958,7 @@ class Client:
         name, arguments = stored_call(workflow, args, kwargs)
         request = start_request(ref, name, None, None, None, "queue" if resume else "interrupt")
         request.continues = resume
-        if resume and workflow.strict:
+        if resume:
             await check_no_plain_run(workflow_log(self._workflows, ref.agent), workflow.function, args, kwargs)
         return await run_here(self._workflows, workflow_log, workflow, request, arguments, ttl_s, blocking)
 

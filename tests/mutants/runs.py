@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallystick.runs.child_runs import ChildCall
-from tallystick.runs.equal_calls import Counts, Wanted
+from tallystick.runs.origin import Counts, Wanted
 from tallystick.runs.identity import ASK
 from tallystick.runs.notes import FAILURE, Notes
 from tallystick.runs.retries.failures import Failures

@@ -60,6 +60,7 @@ def run_sync[ResultT](
     try:
         if call.scope is not None:
             call.scope.run.given_agent = agent
+            call.scope.runs()
             with call.scope.entered(), own_lane():
                 call.result = function(agent, *args, **kwargs)
     except BaseException as error:

@@ -587,7 +587,7 @@ class SyncClient:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
-            strict: Treat all these workflows as if they had `strict=True`.
+            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
@@ -2464,6 +2464,25 @@ class SyncAgent:
             key: distinguishes this call from those of parallel threads or tasks, as in `random_id`.
         """
         return self._portal.run(self._inner.now(key=key))
+
+    def patched(self, name: str) -> bool:
+        """Return True, unless this run has already passed this place with code that lacked the call.
+
+        Use it to add, remove or reorder calls while runs are open. Each answer is stored, so a replay takes the same
+        way. In a loop, the rounds that are over get False, and later ones get True. Once no open run has passed the
+        place with the earlier code, you can delete the `if`.
+
+        Example:
+            if agent.patched("fraud-check"):
+                check(order)
+
+        Args:
+            name: Distinguishes this change from others in the same workflow.
+
+        Raises:
+            Invalid: The calling code belongs to no run of this agent, or the name isn't a string.
+        """
+        return self._portal.run(self._inner.patched(name))
 
     def random_id(self, *, key: str = "") -> str:
         """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones.

@@ -9,7 +9,6 @@ import inspect
 import os
 import sys
 import threading
-import zlib
 from collections.abc import Iterator
 from itertools import dropwhile, islice, pairwise
 from pathlib import Path
@@ -18,19 +17,6 @@ from typing import Final
 
 _PACKAGE: Final = (str(Path(__file__).parents[1]) + os.sep, contextlib.__file__)
 _SCHEDULERS: Final = tuple(str(Path(str(module.__file__)).parent) + os.sep for module in (asyncio, concurrent.futures))
-
-
-def call_site(thread: threading.Thread | None) -> str:
-    """Return the place of a call as FUNCTION.CODE.LINE: checksums of its function's name and code, and its line.
-
-    Args:
-        thread: the one that has called the blocking client, if any.
-    """
-    if (frame := calling_frame(thread)) is None:
-        return ""
-    code = frame.f_code
-    name, body = zlib.crc32(code.co_qualname.encode()), zlib.crc32(code.co_code + code.co_linetable)
-    return f"{name:x}.{body:x}.{frame.f_lineno - code.co_firstlineno}"
 
 
 def calling_line(thread: threading.Thread | None) -> str:

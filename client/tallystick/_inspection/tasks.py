@@ -60,6 +60,14 @@ class Survey:
         """Return whether a task or thread is between two calls, and may continue by itself."""
         return any(map(_is_thread_at_work, self._thread_frames())) or any(map(self.is_at_work, self.between_calls))
 
+    def count_at_work(self) -> int:
+        """Return how many are."""
+        return sum(map(_is_thread_at_work, self._thread_frames())) + sum(map(self.is_at_work, self.between_calls))
+
+    def waits_for_lock(self) -> bool:
+        """Return whether a task waits for a lock or a semaphore."""
+        return any(isinstance(self._primitive(task), _LOCKS) for task in self.between_calls)
+
     def is_main_at_work(self) -> bool:
         """Return whether the function's own task is between two calls, and at work."""
         return self.main is not None and not self._is_in_call(self.main) and self.is_at_work(self.main)
@@ -81,9 +89,14 @@ class Survey:
         """Return whether a task is in `asyncio.sleep` or `asyncio.to_thread`."""
         return any(frame.f_code in _TIMERS for task in self._own for frame in self._frames(task))
 
-    def has_time_limit(self) -> bool:
-        """Return whether a task or a thread waits under a time limit that would not outlast a suspension."""
-        of_tasks = (_has_time_limit(each) for task in self._own for each in self._coroutines(task))
+    def has_time_limit(self, *, in_calls: bool = True) -> bool:
+        """Return whether a task or a thread waits under a time limit that would not outlast a suspension.
+
+        Args:
+            in_calls: also look at the tasks that are in calls.
+        """
+        tasks = self._own if in_calls else self.between_calls
+        of_tasks = (_has_time_limit(each) for task in tasks for each in self._coroutines(task))
         return any(map(_waits_with_timeout, self._thread_frames())) or any(of_tasks)
 
     def wake_ups(self) -> list[_Future]:

@@ -69,12 +69,13 @@ from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step, warn_of_wait
-from tallystick.runs.changes.named_steps import watch_step
+from tallystick.runs.identity import LABEL_CHARS
 from tallystick.runs.json_conversion import reader
 from tallystick.runs.large_results import looks_like_reference
 from tallystick.runs.lasting import marking
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limits.limit_block import LimitBlock
+from tallystick.runs.named_steps import watch_step
 from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.pitfalls import check_options, used_outbox_in_workflow
 from tallystick.runs.questions import Questions
@@ -1165,7 +1166,7 @@ class Agent:
         schema = as_type if response_schema is None else response_schema
         fill = None
         if as_type is not None and (scope := CURRENT.get()) is not None:
-            asked: JSON = [self.name, decode(encode_object(question)), key_text(id), scope.caller().made_for]
+            asked: JSON = [self.name, decode(encode_object(question)), key_text(id), ""]
             fill = partial(scope.first_defaults, asked)
         return reader("an answer", as_type)(await self._runs.ask(question, key_text(id), schema, timeout_s), fill)
 
@@ -1615,6 +1616,30 @@ class Agent:
             key: distinguishes this call from those of parallel threads or tasks, as in `random_id`.
         """
         return to_time(await self._execution("now").recorded_now(key))
+
+    async def patched(self, name: str) -> bool:
+        """Return True, unless this run has already passed this place with code that lacked the call.
+
+        Use it to add, remove or reorder calls while runs are open. Each answer is stored, so a replay takes the same
+        way. In a loop, the rounds that are over get False, and later ones get True. Once no open run has passed the
+        place with the earlier code, you can delete the `if`.
+
+        Example:
+            if await agent.patched("fraud-check"):
+                await check(order)
+
+        Args:
+            name: Distinguishes this change from others in the same workflow.
+
+        Raises:
+            Invalid: The calling code belongs to no run of this agent, or the name isn't a string.
+        """
+        scope = CURRENT.get()
+        if scope is None or scope.run.agent != (self.namespace, self.name, self.branch):
+            raise Invalid("agent.patched belongs in a run: call it on the agent that the function gets")
+        if not (isinstance(name, str) and 0 < len(name) <= LABEL_CHARS):
+            raise Invalid(f"a patch needs a name of 1 to {LABEL_CHARS} characters", metadata={"field": "name"})
+        return await scope.run.patched(scope, name)
 
     async def random_id(self, *, key: str = "") -> str:
         """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones.

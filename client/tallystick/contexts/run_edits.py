@@ -296,7 +296,7 @@ def _check_needs_no_key(scope: Scope, name: str, label: str) -> None:
 
 
 def _check_no_lost_claim(execution: Execution, name: str) -> None:
-    if execution.run.replay.divergence.lost_tasks:
+    if execution.run.replay.lost_tasks:
         raise Invalid(
             f"run {execution.id!r} has lost a task before its retry, so a read or an edit of context {name!r} without "
             "a `key` could be taken for one that it made for that task. Start a new run. To let such a retry "

@@ -12,7 +12,8 @@ Example:
     with tallystick.sync.connect("127.0.0.1:7420", namespace="demo") as client:
         client.agent("support").run(support, tickets)
 
-Read `replay.py` first: it has the path that every call takes. The other modules, from the program down to the nodes:
+Read `replay.py` first: it has the path that every call takes. Then read `journal.py`, which has the rule of replay.
+The other modules, from the program down to the nodes:
 
     the decorator   step_decorator, step_function, step_types, state
     its values      json_conversion, shapes, losses, previews
@@ -21,10 +22,10 @@ Read `replay.py` first: it has the path that every call takes. The other modules
                     pitfalls, unsaved_turns and dry_runs (warnings)
     its calls       call, run (steps and recorded calls), once_per, child_runs, races/, limits/
     its questions   asking, questions, tool_questions
-    continuing it   identity (stored names), stored_calls, lasting, equal_calls, equal_questions, notes,
-                    recorded_arguments
-    after an error  stored_errors, error_classes, retries/
-    changed code    changes/
+    continuing it   identity (stored names), counts, labels, origin, history, lasting, named_steps, notes,
+                    recorded_arguments, earlier_releases
+    after an error  stored_errors, error_classes, tracebacks, retries/
+    changed code    matching, former_calls, rest, divergence, decisions, lost_changes
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn
 """

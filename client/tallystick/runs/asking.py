@@ -6,22 +6,21 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from itertools import pairwise
 from typing import Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.question_names import asked_key, id_in_workflow
+from tallystick._model.question_names import id_in_workflow
 from tallystick.errors import NotFound
 from tallystick.runs.call import Call
-from tallystick.runs.equal_calls import Origin
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
 from tallystick.runs.notes import ASKED, WAIT
+from tallystick.runs.origin import NO_SCOPE, Origin
 from tallystick.runs.questions import Question, Questions, of_program
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller, outside_runs
-from tallystick.runs.tool_questions import unshared_id, with_suffix
+from tallystick.runs.tool_questions import unshared_id
 
 type WaitForAnswer = Callable[[Call, Question, float | None], Awaitable[JSON]]
 """Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
@@ -58,8 +57,6 @@ class Asking:
     ) -> None:
         self.people, self.has_asked, self.own_ids = people, False, set[str]()
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
-        self._results_before: dict[str, int] = {}
-        """For each question, how many results of steps its scope had got when the code first came to it."""
         self._expired: dict[str, None] = {}
         """The ids of a workflow's questions whose last waits have timed out, the oldest first."""
         self._last_digests: dict[str, str] = {}
@@ -84,41 +81,22 @@ class Asking:
                 question = replace(question, id=call.own_id, run=question.run if self._token else "")
                 if self._token and self._replay.notes.get(ASKED, _OWN_IDS_KEY) is None:
                     self._replay.notes.add(ASKED, _OWN_IDS_KEY, {"id": call.own_id})  # The wait stores it first.
-            await self._note_steps(call, question)
             left_s = timeout_s if self._token else await self._time_left_s(call, timeout_s)
             return await self._replay.keep(call, await self._wait(call, question, left_s))
 
         digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
-        while True:  # Each further round needs a person's decision.
-            call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
-            if not self._token:
-                return await self._replay.call(call, make)
-            answer, is_outdated = await self._checked_answer(call, make)
-            if not is_outdated:
-                return answer
-            digest = digest_of(["again", call.name])
-            own_id = own_id and with_suffix(own_id, digest)
-
-    async def _checked_answer(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> tuple[JSON, bool]:
-        """Return the answer to a workflow's question, and whether a person wants it to be asked again."""
-        replay = self._replay
-        results_before = replay.replaced_steps.count_results(call.caller.scope)
+        call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
+        if not self._token:
+            return await self._replay.call(call, make)
         try:
-            answer = await replay.call(call, make)
+            answer = await self._replay.call(call, make)
         except TimeoutError:
-            replay.outdated.add_reply(self._asked_seq(call))
             self._expired[self._id_of(call)] = None
             raise
-        finally:  # After a timeout, the code may make further steps before it waits for the same question again.
-            results_before = self._results_before.setdefault(call.own_id or call.name, results_before)
         self._expired.pop(self._id_of(call), None)
-        if answer is False or (call.outcome_seq and isinstance(answer, str)):
-            replay.outdated.add_reply(self._asked_seq(call))
-        else:
-            call.asked_seq = self._asked_seq(call)
-        if call.own_id:
-            self._warn_if_reused(call, call.own_id)
-        return answer, await replay.outdated.is_answer_outdated(call, results_before)
+        if own_id:
+            self._warn_if_reused(call, own_id)
+        return answer
 
     async def warn_of_late_answers(self) -> None:
         """At a workflow's end, log the questions that have got an answer after the code had stopped waiting."""
@@ -144,14 +122,6 @@ class Asking:
                 "each item of a loop needs its own answer, put the item into the question, or leave out the id"
             )
 
-    def _asked_seq(self, call: Call) -> int:
-        """Return where an earlier execution has asked a question, or 0."""
-        question_id = self._id_of(call)
-        retries, owner = self._replay.retries, call.key if call.own_id else ""
-        keys = [asked_key(question_id, retries), *(asked_key(question_id, each, owner) for each in range(retries))]
-        notes = (self._replay.notes.get(ASKED, key) for key in keys)
-        return min(filter(None, [call.outcome_seq, *(note.seq for note in notes if note)]), default=0)
-
     async def has_happened(self, call: Call, attempt: str, why: str) -> JSON:
         """Ask whether the effect of a step has happened, once for each attempt whose outcome is unknown."""
         replay = self._replay
@@ -161,7 +131,8 @@ class Asking:
         effect = call.label if call.once_per is None else call.name.removeprefix(ONCE)
         question = self._question(name, f"Did {effect} happen? {why}", None)
         answer = await self._wait(call, question, None)
-        return await replay.log.step(name, returning(answer), repeats=True, cause=replay.cause)
+        cause = replace(Origin.of(call.cause), outer=NO_SCOPE, effect="").cause
+        return await replay.log.step(name, returning(answer), repeats=True, cause=cause)
 
     def _question(self, name: str, value: JSON, schema: JSON) -> Question:
         """Return the question whose answer is stored under a name."""
@@ -170,25 +141,12 @@ class Asking:
         question_id = id_in_workflow(self._token, name) if self._token else digest_of([agent, branch, name])[:_ID_CHARS]
         return Question(question_id, agent, branch, self._replay.run_name, value, schema, self._unix_ms())
 
-    async def _note_steps(self, call: Call, question: Question) -> None:
-        """For `changes/lost_questions.py`, note which call leads from each step around a question towards it."""
-        steps, key, replay = call.caller.scope.chain[1:], digest_of(call.name), self._replay
-        is_in_adapter = any(each.on_call and each.id not in replay.asked_in for each in steps)
-        if steps and not (is_in_adapter or replay.notes.get(ASKED, key)):
-            way, had_key = [*(each.id for each in steps), key], [each.id for each in steps if each.has_read_key]
-            value = {"call": call.name, "id": question.id, "next": dict(pairwise(way)), "had_key": had_key}
-            callers = (*call.caller.scope.after_done, call.caller)
-            if items := [item for each in callers for item in Origin(each.made_for, within=each.within).items]:
-                value["items"] = items
-            replay.notes.add(ASKED, key, value, replay.cause)
-            await replay.notes.write()
-
     async def _time_left_s(self, call: Call, timeout_s: float | None) -> float | None:
         """Return what is left of a plain run's wait, which may have begun in an earlier execution."""
         now_ms, wait = self._unix_ms(), self._replay.notes.get(WAIT, call.key)
-        is_ambiguous = call.caller.asked and self._replay.questions.has_several(call.digest)
-        if wait is None and (timeout_s or call.needs_origin or is_ambiguous):
+        if wait is None and timeout_s:
             wait = self._replay.add_note(WAIT, call, since_unix_ms=now_ms)
+        self._replay.journal.note_open([call])
         await self._replay.notes.write()
         if wait is None or not timeout_s:
             return timeout_s

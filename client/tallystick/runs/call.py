@@ -10,7 +10,7 @@ from tallystick._model.json import JSON
 from tallystick.runs.identity import CHILD
 
 if TYPE_CHECKING:
-    from tallystick.runs.changes.former_calls import Values
+    from tallystick.runs.former_calls import Values
     from tallystick.runs.log import StoredStep
     from tallystick.runs.notes import Note
     from tallystick.runs.races.contestants import Contestant
@@ -30,8 +30,9 @@ class Call:
         module, twins: the module of its function, and others that have a function of the same stored name.
         step: the function and the arguments of a step without `once_per`.
         values, digest_now: the objects in another call, and its digest for their JSON as that is now.
-        effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
-        identified_by, identity: for an effect with that option, the digests of its parameters and of their values.
+        effect: "" unless the call has an effect key or writes. It then stands for what the call acts on.
+        arguments: for a step, a digest of each argument that is JSON, and of its `further_arguments`.
+        identity: as in `Origin`.
         given: for a step with `identified_by` or an edit with a key, the digest of all its arguments that are JSON.
         tool_input: for a tool, the digest of the arguments that the model has chosen.
         owner: for a step or an edit, a digest of the names and ids that it brings along, but that don't identify it.
@@ -40,20 +41,18 @@ class Call:
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.
         is_limited, is_exclusive: it is a step with a limit, or enters a block whose limit has a concurrency.
-        remedy: what a person can do instead of `repeat`, if it is held and has no stored call to keep.
-        after_seq: where the newest of the stored results ended that its task has got before it.
         number: its place among the calls that its scope has begun.
         work_numbers: if it does work, its place among the work of each scope around it.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
         found, failure: its stored step, and the note of its failure.
         outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
-        asked_seq: for an answer that may be an approval, where an earlier execution asked for it; otherwise 0.
         contestants, all_contestants: those of `Agent.first` that it is made in, without and with those of outer steps.
         began: its mark in the order of its scope.
-        is_kept: a person has given it the name of another call.
-        is_late: a new step has delayed its task, so its stored outcome may belong to a parallel one.
-        is_overtaken: a late call of a parallel task may have got the outcome of this one.
+        began_s: when the code made it, by the clock of the event loop.
+        is_noted: this execution has made a note that has its record.
+        was_begun: an earlier execution or attempt has begun its step.
+        is_admitted: it has had its turn, and is made or gets its stored outcome.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_returned: the function of its step has returned, though the result may not be stored yet.
         has_used_key: `Scope.has_used_key` was true for one of its attempts in this execution.
@@ -77,7 +76,7 @@ class Call:
     values: Values | None = None
     digest_now: Callable[[], str] | None = None
     effect: str = ""
-    identified_by: str = ""
+    arguments: dict[str, str] = field(default_factory=dict)
     identity: str = ""
     given: str = ""
     tool_input: str = ""
@@ -88,9 +87,7 @@ class Call:
     once_given: str = ""
     is_limited: bool = False
     is_exclusive: bool = False
-    remedy: str = "Undo the last deploy"
 
-    after_seq: int = 0
     number: int = 0
     work_numbers: tuple[int, ...] = ()
     count: int = 0
@@ -99,13 +96,13 @@ class Call:
     found: StoredStep | None = None
     failure: Note | None = None
     outcome_seq: int = 0
-    asked_seq: int = 0
     contestants: tuple[Contestant, ...] = ()
     all_contestants: tuple[Contestant, ...] = ()
     began: int = 0
-    is_kept: bool = False
-    is_late: bool = False
-    is_overtaken: bool = False
+    began_s: float = 0
+    is_noted: bool = False
+    was_begun: bool = False
+    is_admitted: bool = False
     has_paused: bool = False
     has_returned: bool = False
     has_used_key: bool = False
@@ -152,6 +149,6 @@ class Call:
         return self.step.step.may_clean_up if self.step else self.once_per is not None
 
     @property
-    def needs_origin(self) -> bool:
-        """Whether a later execution needs its origin to give equal calls their counts, even if it has no result."""
-        return bool(self.caller.made_for or self.caller.within or self.twins)
+    def record(self) -> dict[str, JSON]:
+        """What a note says about it, so that it belongs to the history even without a step."""
+        return {"call": self.name, "step": self.label, "origin": self.cause}

@@ -17,9 +17,8 @@ from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
-from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
-from tallystick.runs.changes.former_calls import Values
+from tallystick.runs.former_calls import Values
 from tallystick.runs.identity import CHILD, function_name, run_identity, without_partial
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.notes import CHILD_BEGUN
@@ -107,7 +106,7 @@ class ChildCall:
         self._call.caller.scope.order.release(self)
 
     async def keep(self, run: str, result: object) -> None:
-        """Store the child's result, if it can be restored as it is."""
+        """Store the child's result, or raise `Invalid` if a replay would get another value."""
         if self._parent.has_ended:  # The caller started the child in a task, and did not wait for it.
             return
         with suppress(Invalid, ValueError):
@@ -118,7 +117,11 @@ class ChildCall:
                 await self._store(self._parent.replay.keep(self._call, kept))
                 await self.ended(None)
                 return
-        pitfalls.child_not_kept(function_name(self._function))
+        raise Invalid(
+            f"the result of {function_name(self._function)} can't be stored as it is, so a replay of the run that has "
+            "called it would run it again. Return JSON, or annotate the function with the type of its result",
+            metadata={"field": "function"},
+        )
 
     async def _store[T](self, write: Coroutine[object, None, T]) -> T | None:
         try:

@@ -29,9 +29,14 @@ async def make_identified(replay: Replay, asking: Asking, call: Call, step_call:
 
 
 async def ask_after_retry(replay: Replay, asking: Asking, call: Call, step_call: StepCall) -> None:
-    """A retry may follow a correction, so a strict run uses the earlier arguments only if a person says so."""
-    found, is_retried = call.found, replay.divergence.is_strict and replay.retries
-    if found and is_retried and replay.notes.precedes_retry(found.begun_seq) and has_other_arguments(found, step_call):
+    """A retry may follow a correction, so a workflow uses the earlier arguments only if a person says so."""
+    found = call.found
+    if (
+        found
+        and replay.retries
+        and replay.notes.precedes_retry(found.begun_seq)
+        and has_other_arguments(found, step_call)
+    ):
         identity = preview_of(step_call.identity, None) if call.step else ""
         why = (  # A worker refuses a stored question that differs from its own, so this text must stay.
             f"{BEFORE_RETRY}. Look up its effect_key {found.effect_key}{identity and f' ({identity})'} at the service. "

@@ -6,7 +6,7 @@
     once::NAME:VALUE                             a call that happens once for the agent's life
 
 - IDENTITY stands for the run's function and arguments, CALL for the step's function, arguments and outer step.
-- COUNT distinguishes equal calls (`equal_calls.py`).
+- COUNT distinguishes equal calls.
 - NUMBER counts down, so that the newest run of a function and its arguments is the first in the order of names.
 """
 
@@ -39,15 +39,14 @@ STEP: Final = "step"
 STEP_LABELS: Final[set[str]] = set()
 """The stored labels of all steps that this process has defined."""
 
-ONCE_PER: Final[dict[str, tuple[str, ...]]] = {}
-"""By label, the parameters in `once_per` of the steps that this process has defined with that option."""
-
 NAMED_STEP: Final = "agent.step"
 OTHERS_STEP: Final = NOTE + NAMED_STEP
 SLEEP: Final = "agent.sleep"
 RECEIVE: Final = "agent.receive"
 WAIT_FOR: Final = "agent.wait_for"
 LIMIT: Final = "agent.limit"
+PATCHED: Final = "agent.patched"
+DONE: Final = "done"
 EDIT_CONTEXT: Final = "agent.edit_context"
 READ_CONTEXT: Final = "agent.read_context"
 READS: Final = frozenset({"agent.read", READ_CONTEXT, "run.status"})
@@ -227,6 +226,11 @@ def call_name(run: str, label: str, call: str, count: int) -> str:
         call: digest of function, arguments and outer step.
     """
     return f"{run}:{stored_label(label)}:{call}:{count}"
+
+
+def call_key(digest: str, count: int, wait: int) -> str:
+    """Return the key of the notes about a call. `wait` is 1 unless the call continues a question."""
+    return digest_of([digest, count, wait])
 
 
 def stored_label(label: str) -> str:

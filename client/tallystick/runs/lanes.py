@@ -7,10 +7,11 @@ such order, and neither have tasks that have also waited for something else, suc
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import math
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
@@ -86,20 +87,14 @@ class InLane(Coroutine[Any, Any, Any]):
     def close(self) -> None:
         self.__wrapped__.close()
 
-    def _begin(self) -> None:
-        LANE.set(self._lane)
-
-    def _end(self) -> None:
-        self._lane.end()
-
     def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
         if not self._has_begun:
             self._has_begun = True
-            self._begin()
+            LANE.set(self._lane)
         try:
             awaited = method(*args)
         except BaseException:  # A result comes as `StopIteration`.
-            self._end()
+            self._lane.end()
             raise
         if awaited is not None:  # `asyncio.sleep(0)` yields None, and keeps the order of tasks.
             self._lane.waits()
@@ -119,6 +114,23 @@ def watch_continued_runs(loop: asyncio.AbstractEventLoop) -> None:
 
     vars(loop).update(create_task=create_task)
     _watched.add(loop)
+
+
+@functools.cache
+def start_in_given_order() -> None:
+    """Let `asyncio.as_completed` start the coroutines of a run in their order, and not in that of a set.
+
+    Otherwise other tasks than before would get a semaphore in a replay, and would keep it while they wait.
+    """
+    as_completed = asyncio.as_completed
+
+    @functools.wraps(as_completed)
+    def in_order(fs: Any, *, timeout: float | None = None) -> Any:
+        if CURRENT.get() is not None and isinstance(fs, Iterable) and not asyncio.isfuture(fs):
+            fs = [asyncio.ensure_future(each) for each in dict.fromkeys(fs)]
+        return as_completed(fs, timeout=timeout)
+
+    vars(asyncio).update(as_completed=in_order)
 
 
 @contextmanager

@@ -9,18 +9,19 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, aclosing, contextmanager
-from dataclasses import replace
 from itertools import permutations
 from typing import Final, NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
-from tallystick.runs.equal_calls import Origin
-from tallystick.runs.identity import NAMED_STEP, ONCE, STEP, function_in, once_values
-from tallystick.runs.log import AgentLog, EarlierStep, RunLog
+from tallystick.runs.history import StoredCall
+from tallystick.runs.identity import NAMED_STEP, ONCE, STEP, function_in, once_values, stored_label
+from tallystick.runs.log import AgentLog, EarlierStep, RunLog, StoredStep
+from tallystick.runs.origin import OWN_ERROR, Origin, arguments_text
+from tallystick.runs.retries.failed_calls import handler_mark
+from tallystick.runs.step_function import ONCE_CLASSES
 from tallystick.runs.steps import INPUT_DIGEST
-from tallystick.runs.stored_calls import StoredCall
 from tallystick.v1 import step_pb2
 
 LASTING_STEPS: Final = 10_000
@@ -31,11 +32,14 @@ _ORDERED_NAMES: Final = 6
 """The order of a `once_per` is checked if it has at most so many names."""
 _OUTER_STEPS: Final = 4
 _LAYOUT: Final = struct.Struct("?" + "8s" * (3 + _OUTER_STEPS))
-_UNKNOWN_ITEM: Final = digest_of(None)
+_TOO_DEEP: Final = digest_of(None)
 
 
 class _Mark(NamedTuple):
-    """The digests of the run's name and of the option `once_per`, and those parts of `Origin` that fit."""
+    """The digests of the run's name and of the option `once_per`, and those parts of `Origin` that fit.
+
+    `made_for` is `_TOO_DEEP` if the steps around the call don't fit. Earlier releases stored an item of `done()` there.
+    """
 
     in_handler: bool
     run: str
@@ -45,7 +49,8 @@ class _Mark(NamedTuple):
 
     @property
     def origin(self) -> Origin:
-        return Origin(self.made_for, outer=",".join(self.outer), effect=STEP, in_handler="1" * self.in_handler)
+        in_handler = OWN_ERROR * self.in_handler
+        return Origin(outer=",".join(self.outer), effect=STEP, in_handler=in_handler, arguments=arguments_text({}))
 
     def packed(self) -> bytes:
         outer = (self.outer + [""] * _OUTER_STEPS)[:_OUTER_STEPS]
@@ -89,21 +94,26 @@ def _mark_for(call: Call) -> _Mark:
     outer = [each.id for each in scope.chain[1:]]
     if mark := _Mark.of(around[1], scope.run.name):  # The effect of `agent.step` may have no scope of its own.
         outer = list(dict.fromkeys([*mark.outer, digest_of(around[0]), *outer]))
-    made_for = "" if call.once_per else caller.made_for
-    if len(outer) > _OUTER_STEPS or (not call.once_per and (caller.within or scope.after_done)):
-        made_for = _UNKNOWN_ITEM  # The mark can't say when a replay may skip the call.
-    once_per = digest_of(list(call.once_per or ()))
-    return _Mark(caller.handling is not None, digest_of(scope.run.name), once_per, made_for, outer[:_OUTER_STEPS])
+    made_for, once_per = _TOO_DEEP * (len(outer) > _OUTER_STEPS), digest_of(list(call.once_per or ()))
+    in_handler = handler_mark(caller) == OWN_ERROR
+    return _Mark(in_handler, digest_of(scope.run.name), once_per, made_for, outer[:_OUTER_STEPS])
 
 
-def origin_of(call: Call, run: Origin) -> Origin:
-    """Return the origin of a step on another agent. It says the same as a mark, and what identifies the run."""
-    return replace(_mark_for(call).origin, effect=call.effect, run_module=run.run_module, run_classes=run.run_classes)
+def is_mark_of(packed: bytes, run: str) -> bool:
+    """Return whether an `input_digest` is a mark of this run."""
+    return _Mark.of(packed, run) is not None
 
 
-def is_replayed_by(stored: StoredCall, call: Call) -> bool:
-    """Return whether the run has made a lasting step itself, and inside the same steps as this call of it."""
-    return not stored.may_be_foreign and stored.origin.outer == _mark_for(call).origin.outer
+async def origin_at(log: RunLog, seq: int) -> Origin:
+    """Return the origin in an entry of the log. It is empty if retention has removed that entry."""
+    return Origin.of((await log.causes([seq])).get(seq) if seq else None)
+
+
+async def once_classes(log: RunLog, found: StoredStep) -> str:
+    """Return the marks of the classes in the `once_per` of a stored step."""
+    if found.arguments and ONCE_CLASSES in found.arguments:
+        return str(found.arguments[ONCE_CLASSES])
+    return (await origin_at(log, found.ended_seq or found.begun_seq)).classes
 
 
 def marking(call: Call) -> AbstractContextManager[None]:
@@ -158,9 +168,10 @@ def _call_of(step: step_pb2.StepInfo, run: str, epochs: range, had_turn: bool) -
     name, is_completed = step.name, step.status == step_pb2.STEP_STATUS_COMPLETED
     is_once = name.startswith(ONCE)
     earlier = EarlierStep(name, is_completed, step.begun_seq, step.ended_seq, step.begun_unix_ms, step.attempt)
-    call = StoredCall(name, digest_of(name), earlier, lasting=function_in(name) if is_once else NAMED_STEP)
+    label = stored_label(function_in(name)) if is_once else NAMED_STEP
+    call = StoredCall(name, label, step.begun_seq, Origin(effect=STEP), earlier, is_lasting=True, is_unplaced=True)
     if mark := _Mark.of(step.input_digest, run):
-        call.origin, call.once_per = mark.origin, mark.once_per
+        call.origin, call.is_unplaced = mark.origin, mark.made_for == _TOO_DEEP
         return call
     call.may_be_foreign = not had_turn
     may_be_own = once_values(name) if is_once else step.epoch in epochs

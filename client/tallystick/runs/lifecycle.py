@@ -24,10 +24,9 @@ from tallystick.errors import Conflict, Denied, Invalid, Reason, TallystickError
 from tallystick.leases.write_epoch import NO_LEASE, PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
-from tallystick.runs.changes.former_calls import Values, former_runs, has_classes
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.current import RUN_GUARD
-from tallystick.runs.equal_calls import Origins
+from tallystick.runs.former_calls import Values, former_runs, has_classes
 from tallystick.runs.hidden_fields import loses_content
 from tallystick.runs.identity import (
     FIRST_RUN,
@@ -49,7 +48,7 @@ from tallystick.runs.identity import (
 )
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.lanes import LANE, InLane, Lane, own_lane, watch_continued_runs
-from tallystick.runs.lasting import lasting_calls
+from tallystick.runs.lasting import lasting_calls, origin_at
 from tallystick.runs.lease import RunLease
 from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.lookalikes import ADD_FIELD, classes_in, has_objects, lookalike_run, other_class, replaced_marks
@@ -58,7 +57,6 @@ from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Question, of_program, schema_of
 from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import to_try_again
-from tallystick.runs.retries.handled_failures import read_later_calls
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
@@ -96,14 +94,15 @@ class RunCall:
         """Await an async function. Only a replay watches its tasks, so that other runs don't pay for that."""
 
         async def awaited() -> object:
-            return await function()
+            scope.runs(coroutine := function())
+            return await coroutine
 
         with scope.entered(), own_lane():
             if scope.run.replay.is_replay:
                 watch_continued_runs(scope.run.loop)
                 self.result = await InLane(awaited())
             else:
-                self.result = await function()
+                self.result = await awaited()
 
 
 class _Found(NamedTuple):
@@ -207,6 +206,7 @@ class Runs:
             asking = Asking(self._key, replay, unix_ms, lambda _, *asked: people.ask(*asked), people=people)
             run = Run(self._key, replay, asking, submit)
             run.given_agent, run.effect_seed = self._agent, self._writer.fence.effect_seed
+            replay.stored_path = self._environment.stored_path
             run.payer = child.payer() if child else None
             await self._load(run, function, found)
             self._scope = scope = Scope(run)
@@ -217,9 +217,14 @@ class Runs:
                 with watching_threads(), span:
                     try:
                         yield call
+                    except Exception as error:
+                        if not isinstance(error, TallystickError):  # Those forget nothing that a call has followed.
+                            await replay.journal.reach(scope, error=error)
+                        raise
+                    else:
+                        await replay.journal.reach(scope)
                     finally:
                         run.has_ended, self._scope = True, None
-                        replay.divergence.warn_of_postponed(scope)
             except GiveUp as given_up:
                 if child is not None:
                     await child.ended(given_up.error)
@@ -230,14 +235,9 @@ class Runs:
                 if child is not None:  # First, or a kill in between would let the child try again.
                     await child.ended(error)
                 with suppress(TallystickError):  # The next execution then raises the failure once more, and forgets it.
-                    if scope.failures.has_replayed:
-                        await read_later_calls(scope)
                     await replay.notes.forget(to_try_again(scope, error))
                 await _store_error(self._agent, name, error)
                 raise
-            replay.warn_if_past_cancel(scope)
-            if found.earlier:
-                await replay.divergence.warn_of_unasked(scope)
             if child is not None:
                 await child.keep(name, call.result)
             await self._end(name, log, lease, may_have_questions=asking.has_asked or _has_questions(lease))
@@ -280,6 +280,7 @@ class Runs:
             is_free = lease.start is not None and not lease.start.is_pause_asked
             gate = await stack.enter_async_context(self._pauses.granting(is_claimed=is_free))
             stack.callback(self._agent.steps.forget)
+            stack.callback(setattr, self._writer, "ended_seqs", None)
             yield gate
 
     async def _end_if_open(self, name: str, lease: RunLease) -> None:
@@ -301,6 +302,7 @@ class Runs:
                 f"agent {self._agent.name!r} has no run that a thread can join: create the threads in the function "
                 "that it runs. In a workflow, use agent.executor() or asyncio.to_thread"
             )
+        self._scope.run.has_joined_threads = True
         CURRENT.set(self._scope)
         RUN_GUARD.set(self._scope.run.replay.guard)
         LANE.set(self._threads_lane)  # A new lane takes the current one as its parent.
@@ -342,7 +344,7 @@ class Runs:
         found = await newest(None)
         with_origin = [step.begun_seq for step in found.earlier if not is_error(step.name)] if twins else []
         if with_origin:
-            origin = await Origins(log).at(max(with_origin))
+            origin = await origin_at(log, max(with_origin))
             if origin.run_module in twins:
                 return await newest(full_name)
         return found
@@ -356,7 +358,7 @@ class Runs:
             name = next_run(identity, min((step.name for step in steps if step.is_completed), default=""))
             earlier = [step for step in steps if step.name.startswith(f"{name}:")]
             begun_seq = min((step.begun_seq for step in earlier if not is_error(step.name)), default=0)
-            if begun_seq and has_classes((await Origins(log).at(begun_seq)).run_classes, identities[identity]):
+            if begun_seq and has_classes((await origin_at(log, begun_seq)).run_classes, identities[identity]):
                 return _Found(name, earlier)
         return None
 
@@ -364,7 +366,7 @@ class Runs:
         """Refuse to continue a run that is known to have had other arguments, although their JSON is the same."""
         if not (begun_seq := min((step.begun_seq for step in found.earlier if not is_error(step.name)), default=0)):
             return
-        stored = (await Origins(AgentLog(self._agent, self._writer)).at(begun_seq)).run_classes
+        stored = (await origin_at(AgentLog(self._agent, self._writer), begun_seq)).run_classes
         if other := other_class(stored, own, Types(function).classes(signature(function).parameters)):
             raise lookalike_run(self._agent.name, function_name(function), other)
         if replaced_marks(stored, own):
@@ -408,6 +410,8 @@ class Runs:
             )
         else:
             self._agent.steps.forget()
+            if run.replay.stored.lasting:
+                await run.replay.load([])
         _compare_object(function, run.replay.notes, run.replay.cause)
 
     async def ask(

@@ -77,7 +77,10 @@ class StoredStep:
 
 @dataclass(frozen=True, slots=True)
 class EarlierStep:
-    """A step that an earlier execution of a run has begun. Its `epoch` is higher for each later execution."""
+    """A step that an earlier execution of a run has begun. Its `epoch` is higher for each later execution.
+
+    Its `cause` is None unless the node has kept it with the step.
+    """
 
     name: str
     is_completed: bool
@@ -86,6 +89,7 @@ class EarlierStep:
     begun_unix_ms: int
     attempt: int = 1
     epoch: int = 0
+    cause: str | None = None
 
 
 class RunLog(Protocol):
@@ -120,8 +124,8 @@ class RunLog(Protocol):
     async def causes(self, seqs: Sequence[int]) -> dict[int, str]:
         """Return the causes of the entries at these ascending seqs, but for those that retention has removed."""
 
-    async def first_begins(self, first_seq: int, last_seq: int) -> dict[str, int]:
-        """Return, by the names of their steps, where first attempts began in a range of the log."""
+    def ended_seq(self, name: str) -> int:
+        """Return where this execution has ended a step, or 0."""
 
     async def state(self) -> JSON:
         """Return the agent's state."""
@@ -197,7 +201,11 @@ class AgentLog:
 
     def defer_begins(self, begun: Iterable[str]) -> None:
         """Store plain steps with one commit from now on. `begun` has the names of all that the run has begun."""
-        self._begun = set(begun)
+        self._begun, self._writer.ended_seqs = set(begun), {}
+
+    def ended_seq(self, name: str) -> int:
+        """Return where this execution has ended a step, or 0."""
+        return (self._writer.ended_seqs or {}).get(name, 0)
 
     def deferred_begin(self, name: str) -> DeferredBegin | None:
         """Return the begin of a step's attempt if it was deferred, until its end is stored. Any thread may ask."""
@@ -345,14 +353,6 @@ class AgentLog:
                     entries = self.agent.log(after_seq=seq - 1, limit=last - seq + 1)
                     causes |= {each.seq: each.cause async for each in entries}
         return causes
-
-    async def first_begins(self, first_seq: int, last_seq: int) -> dict[str, int]:
-        """Return, by the names of their steps, where first attempts began in a range of the log."""
-        found: dict[str, int] = {}
-        async for entry in self.agent.log(after_seq=first_seq - 1, limit=last_seq - first_seq + 1):
-            if entry.kind == "step.begun" and isinstance(begin := entry.payload, dict) and begin["attempt"] == 1:
-                found[str(begin["step"])] = entry.seq
-        return found
 
     async def lasting_steps(self, since_unix_ms: int) -> AsyncGenerator[Sequence[step_pb2.StepInfo]]:
         """Yield pages of the attempts at steps that outlive their runs, the newest first. No page is empty."""

@@ -42,7 +42,10 @@ DEFAULTS: Final = "defaults"
 EDIT: Final = "edit"
 COLLECTED: Final = "collected"
 AFTER_ERROR: Final = "followed"
-REPLACED: Final = "replaced"
+OPENED: Final = "opened"
+CUT: Final = "cut"
+PATCH: Final = "patch"
+DECIDED: Final = "decided"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -69,7 +72,10 @@ _KINDS: Final = {
         EDIT,
         COLLECTED,
         AFTER_ERROR,
-        REPLACED,
+        OPENED,
+        CUT,
+        PATCH,
+        DECIDED,
         _FORGOTTEN,
     )
 }
@@ -129,7 +135,7 @@ class Notes:
         for note in found:
             if note.name not in forgotten:
                 self._by_kind[note.kind][note.key] = note
-        failures = (note for note in found if note.kind == FAILURE and note.name in forgotten)
+        failures = (note for note in found if note.kind in (FAILURE, CUT) and note.name in forgotten)
         self._retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
         return found
 
@@ -231,7 +237,7 @@ class Notes:
         for note in notes:
             if self.get(note.kind, note.key) is note:
                 del self._by_kind[note.kind][note.key]
-                if note.kind == FAILURE and note.seq:
+                if note.kind in (FAILURE, CUT) and note.seq:
                     self._retried_failures.append((note.seq, math.inf))
             self._unwritten.pop(note, None)
             if note.was_sent:

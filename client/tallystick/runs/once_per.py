@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from contextlib import suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Final
 
@@ -17,12 +17,12 @@ from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.first_arguments import ask_after_retry, has_other_arguments, make_with_first_arguments
 from tallystick.runs.hidden_fields import marks_with_subclass_fields, secrets_hash
-from tallystick.runs.identity import STEP, function_name
+from tallystick.runs.lasting import once_classes, origin_at
 from tallystick.runs.log import StoredStep, returning
-from tallystick.runs.lookalikes import has_objects, replaced_marks
+from tallystick.runs.lookalikes import ADD_FIELD, has_objects, other_class, replaced_marks
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp
-from tallystick.runs.scope import Caller
+from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.step_function import StepCall, StepFunction
 
 _UNKNOWN: Final = frozenset({Reason.STEP_AMBIGUOUS, Reason.STEP_FAILED})
@@ -32,6 +32,18 @@ _OF_OTHER_RUN: Final = (
     "this run's arguments"
 )
 """A worker refuses a stored question that differs from its own, so this text must stay."""
+
+
+_OTHER_CLASS: Final = (
+    "{} has got a call that was stored for a value with the same JSON, but with another class or other fields of a "
+    "subclass. That is right if you have only renamed the class. Otherwise this call hasn't been made, so name values "
+    "in once_per that distinguish the calls"
+)
+_OTHER_ARGUMENTS: Final = (
+    "step {} was skipped, because it has happened for the same once_per with other arguments. The code has got that "
+    "call's result, so check whether it reports something that hasn't happened. If both calls are to happen, add the "
+    "argument that differs to once_per. If you mean to skip it, ask the step's done() before you call it"
+)
 
 
 class OnceSteps:
@@ -83,10 +95,7 @@ class OnceSteps:
             pitfalls.object_differs(f"the result of step {step.label}", fields)
         described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name, once_per=step.once_per)
         described.once_step, described.classes = call, classes
-        described.once_given, stored = call.digest, self._replay.stored
-        with suppress(Invalid):  # A lambda was no step before it had a name.
-            if stored.by_name and (stored.has_label(step.label) or stored.has_label(function_name(step.function))):
-                described.effect = STEP  # The run made those calls before the step had `once_per`.
+        described.once_given = call.digest
         return described
 
     def _check_objects(self, caller: Caller, call: StepCall, name: str) -> None:
@@ -106,6 +115,31 @@ class OnceSteps:
         for kind in (type(each) for each in values if stored_fields(type(each))):
             pitfalls.once_per_object(label, kind.__name__)
 
+    async def check_result(self, call: Call, step_call: StepCall) -> None:
+        """Check a call that gets a stored result, which may be that of another run."""
+        scope, log, own = call.caller.scope, self._replay.log, self._replay.stored.lasting.get(call.name)
+        is_own = own is not None and not own.may_be_foreign
+        if call.found is None or not (has_objects(call.classes) or (step_call.free_digest and not is_own)):
+            return
+        async with self._replay.control.calling(scope) if self._replay.control else nullcontext():
+            with outside_runs(), scope.order.looking():
+                if has_objects(call.classes):
+                    await self.check_classes(scope, step_call.step, call.classes, call.found)
+                if not is_own and (await origin_at(log, call.found.ended_seq)).given not in ("", step_call.free_digest):
+                    scope.run.warn(_OTHER_ARGUMENTS.format(call.label))
+
+    async def check_classes(self, scope: Scope, step: StepFunction, own: str, found: StoredStep) -> None:
+        """Raise `Invalid` if a step is known to have happened for a value that has only the same JSON."""
+        stored = await once_classes(self._replay.log, found)
+        if other := other_class(stored, own, step.classes()):
+            raise Invalid(
+                f"step {step.label} happens once per value, and was called with a value of type {other} that has the "
+                f"same JSON as this one, so both would count as one. To make this call, {ADD_FIELD}",
+                metadata={"step": step.label},
+            )
+        if replaced_marks(stored, own):
+            scope.run.warn(_OTHER_CLASS.format(step.label))
+
     def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
         """Make a call that has no outcome yet, and store its result."""
         if step_call.step.takes_key:
@@ -113,8 +147,8 @@ class OnceSteps:
         return self._make_unkeyed(call, step_call, invoke)
 
     async def _make_keyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
-        """A strict run uses the arguments of another run only if a person says that their effect has happened."""
-        if (found := call.found) and self._replay.divergence.is_strict and self._is_others(call.name, found, step_call):
+        """A workflow uses the arguments of another run only if a person says that their effect has happened."""
+        if (found := call.found) and call.caller.scope.run.workflow and self._is_others(call.name, found, step_call):
             if await self._asking.has_happened(call, str(found.attempt), f"step {call.name!r} {_OF_OTHER_RUN}"):
                 self._adopted.add(call.name)  # Its next attempts are this run's own, as a replay would find.
             else:

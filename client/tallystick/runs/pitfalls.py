@@ -95,37 +95,12 @@ def released_by_suspension(workflow: str, what: str, remedy: str) -> None:
     )
 
 
-def call_was_cancelled(label: str) -> None:
-    """The run's code has cancelled a call, and continues."""
-    warn_once(
-        f"the call of {label} was cancelled and the run continued. A replay starts Python's timers again, and may "
-        "make the call again. For a time limit, use timeout_s or agent.first instead of asyncio.wait_for or timeout"
-    )
-
-
 def cleaned_up_while_waiting(label: str) -> None:
     """A `finally` block has run steps because `ask` raised `TimeoutError`."""
     warn_once(
         f"{label} ran in a `finally` or `except` block after a wait for an answer had timed out. If the run is "
         "continued or retried and then gets the answer, that has already happened. Ask before the `try`, or wait for "
         "the answer without timeout_s"
-    )
-
-
-def asked_done_ahead(label: str) -> None:
-    """A loop makes equal calls for items that `done()` has filtered before it."""
-    warn_once(
-        f"{label} is called with equal arguments for several items, and done() was asked before the loop. After a "
-        "restart, one item can get the result of another. Ask done() inside the loop, or pass the item to the call"
-    )
-
-
-def place_is_unknown(label: str) -> None:
-    """A call after a "yes" of `done()` equals one that was made for an item, and nothing says if it is that one."""
-    warn_once(
-        f"{label} is called after done() said yes, and an equal call was made while it still said no. The run can't "
-        "know whether that was the same call, since the function has changed or the call is a task of its own. Give "
-        "different calls different arguments, and make calls that don't depend on done() before you ask it"
     )
 
 
@@ -178,14 +153,6 @@ def object_differs(what: str, fields: Iterable[str]) -> None:
     warn_once(
         f"{what} belongs to an object that differs in {', '.join(fields)}. Results are found by function and "
         "arguments, and `self` does not count. Pass what distinguishes the objects as an argument"
-    )
-
-
-def child_not_kept(label: str) -> None:
-    """The result of a child run does not come back from JSON as it was."""
-    warn_once(
-        f"the result of the child run {label} cannot be stored as it is, so the child runs again if its caller is "
-        "continued. Return JSON, or annotate the function with a type that Pydantic can convert"
     )
 
 

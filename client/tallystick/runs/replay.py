@@ -2,11 +2,11 @@
 
 Each call of a run takes the path of `Replay.call`, whether it is a step, a question, a wait or a child run:
 
-1. Identify it. Its name has its function, its arguments and a count, but not its position, so new code finds it too.
+1. Identify it. Its name has its function, its arguments and a count; see `matching.py`.
 2. Look up what an earlier execution has stored under that name.
-3. If that is a result or a failure, wait until the outcomes that were stored before it have returned, and return it.
-4. Otherwise make the call, after checking that it repeats no stored effect. A step gets several attempts.
-5. Store the result, or the last attempt's error, before the code sees it.
+3. Wait for its turn, which `journal.py` decides.
+4. Return its stored result, or raise its stored failure. If it has neither, make it. A step gets several attempts.
+5. Store the result, or the last attempt's error, before the code sees it. Parallel calls return in the stored order.
 
 A stored failure holds while the code handles it. If an error ends the execution, `retries/` forgets some
 failures, so that a retry makes those calls again. A call that is cancelled or killed while its function runs stores no
@@ -35,41 +35,33 @@ from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
-from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
-from tallystick.runs.changes.added_effects import AddedEffects
-from tallystick.runs.changes.candidates import is_of_program
-from tallystick.runs.changes.delayed_tasks import DelayedTasks
-from tallystick.runs.changes.divergence import Divergence
-from tallystick.runs.changes.former_calls import find_former, find_respelled, former_once_name
-from tallystick.runs.changes.lost_changes import LostChanges
-from tallystick.runs.changes.lost_questions import call_with_answers
-from tallystick.runs.changes.newest_outcomes import NewestOutcomes
-from tallystick.runs.changes.outdated_decisions import ACTS_ON_OTHERS, OutdatedDecisions
-from tallystick.runs.changes.replaced_steps import ReplacedSteps
-from tallystick.runs.equal_calls import Origin, Origins
-from tallystick.runs.equal_questions import EqualQuestions, Wait, call_key
 from tallystick.runs.error_classes import local_error_classes
+from tallystick.runs.former_calls import former_once_name, take_former
 from tallystick.runs.hidden_fields import marks_with_subclass_fields
+from tallystick.runs.history import RunHistory
 from tallystick.runs.identity import (
     ASK,
     CHILD,
     EDIT_CONTEXT,
     EVENT_WAITS,
     LIMIT,
-    NAMED_STEP,
     ONCE,
-    READS,
+    RECEIVE,
     SLEEP,
+    call_key,
     call_name,
-    call_parts,
     stored_label,
 )
+from tallystick.runs.journal import Journal
 from tallystick.runs.lanes import count_call
-from tallystick.runs.lasting import OnceOrders, marking
+from tallystick.runs.lasting import OnceOrders, is_mark_of, marking
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
-from tallystick.runs.notes import ASKED, BEGUN, CHILD_BEGUN, FAILURE, KEPT, KEYED, WAIT, Note, Notes
+from tallystick.runs.lost_changes import LostChanges
+from tallystick.runs.matching import Matching
+from tallystick.runs.notes import BEGUN, CHILD_BEGUN, FAILURE, KEYED, Note, Notes
+from tallystick.runs.origin import Origin, arguments_text
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
     MadeCall,
@@ -80,10 +72,10 @@ from tallystick.runs.races.contestants import (
 )
 from tallystick.runs.races.loose_ends import warn_if_repeated
 from tallystick.runs.retries.after_error import AfterError
-from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.retries.failed_calls import (
     forget_after_cancel,
     forget_inner_failures,
+    handler_mark,
     may_undo,
     replayed_error,
     store_failure,
@@ -91,13 +83,13 @@ from tallystick.runs.retries.failed_calls import (
     warn_before_attempt,
 )
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, replaces_cancel
-from tallystick.runs.retries.handled_failures import read_later_calls
+from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.retries.unknown_outcomes import UnknownOutcomes
 from tallystick.runs.retry import RetryPolicy, mark_final
-from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
-from tallystick.runs.stored_calls import StoredCall, StoredCalls
+from tallystick.runs.steps import INPUT_DIGEST
 from tallystick.runs.swappable_calls import SwappableCalls, is_known_by_order
 
 if TYPE_CHECKING:
@@ -107,8 +99,8 @@ if TYPE_CHECKING:
 type Invoke = Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]
 """Calls the function of a step with the parameters that the run fills, and returns the result as JSON."""
 
-_OUTER_STEPS: Final = 24
-"""The origin of a call names this many of the steps around it, from the outside in. It must fit into 1 KiB."""
+_OUTER_STEPS: Final = 16
+"""The origin of a call names this many of the steps around it, including the innermost one. It must fit into 1 KiB."""
 
 _KEY_FOR_OTHER_ARGUMENTS: Final = (
     "{} is repeated with its effect_key, but with other arguments. If the service already knows that key, it may "
@@ -128,8 +120,14 @@ class Control(Protocol):
     def call_is_identified(self, call: Call) -> None:
         """Record a call as in progress, so that a cancel can note where it has reached the code."""
 
+    def cancel_seq(self, call: Call) -> int:
+        """Return where an earlier execution has stored a cancel that this call may get again, or 0."""
+
+    async def replay_cancel(self, call: Call) -> None:
+        """Raise that cancel if it came to this call."""
+
     async def admit(self, call: Call) -> None:
-        """Raise the run's cancel if it is due here, or came here earlier. Hold back a new call if the worker stops."""
+        """Raise the run's cancel if it is due here. Hold back a new call if the worker stops."""
 
     def queueing(self, call: Call, lock: asyncio.Lock) -> AbstractAsyncContextManager[None]:
         """Hold the lock of the state. The run can be suspended while a call waits for that."""
@@ -155,11 +153,14 @@ class Control(Protocol):
     def calling(self, scope: Scope) -> AbstractAsyncContextManager[None]:
         """Count work that doesn't take this path as a call, and refuse it if the run is suspended or held."""
 
-    def may_miss_unnoted_wait(self) -> bool:
-        """Return whether the code has yet to come to a wait in which a worker of 0.3.0 may have left the run."""
+    def open_calls(self, scope: Scope) -> int:
+        """Return how many calls of a scope are in progress, including such work."""
 
-    async def wait_ahead(self) -> StoredCall | Note | None:
-        """Return the run's last wait, or the note of its suspension, if the code has yet to come back to it."""
+    async def check_not_over(self) -> None:
+        """Raise `Suspended` if the execution is over."""
+
+    def is_cut(self, call: Call) -> bool:
+        """Return whether the code itself has cancelled a call that ends with `CancelledError`."""
 
     def replays_cancel(self, label: str) -> bool:
         """Return whether a later execution takes the same way after a call of this kind was cancelled."""
@@ -175,10 +176,9 @@ class Replay:
         module, classes: those of the run's function and of its arguments, as in `Origin`.
 
     Attributes:
-        asked_in: by the id of a step, the notes about its questions in earlier executions.
         control: None for a run that is no workflow.
-        before_cancel: checks each call in the replay of a cancelled run, and returns whether to look it up again.
         retries: how often a workflow's run has been retried.
+        stored_path: names a file of the program in what the run stores; see `Environment.stored_path`.
         class_problem: the warning about a stored error or result that may have come back with another class, or "".
         earlier_error_classes: those that functions had defined before this execution, if it has a stored error.
         is_replay: an earlier execution has stored a call or a note.
@@ -204,16 +204,13 @@ class Replay:
         self.run_name: Final = run
         self.log: Final = log
         self.notes: Final = Notes(run, log)
-        self.origins: Final = Origins(log)
         self.once_orders: Final = OnceOrders(log)
-        self.stored: Final = StoredCalls(log)
-        self.divergence: Final = Divergence(agent, self.stored, self.origins, self.notes, log)
-        self.newest_outcomes: Final = NewestOutcomes()
-        self.replaced_steps: Final = ReplacedSteps(self)
+        self.stored: Final = RunHistory(run, log)
+        self.journal: Final = Journal(self)
+        self.matching: Final = Matching(run, self.stored, self.journal.decisions)
+        self.lost_tasks: Final = LostTasks(self.stored, self.notes)
+        self.stored_path: Callable[[str], str] = str
         self.lost_changes: Final = LostChanges(self)
-        self.outdated: Final = OutdatedDecisions(self)
-        self.added_effects: Final = AddedEffects(self)
-        self.delayed_tasks: Final = DelayedTasks()
         self.unknown_outcomes: Final = UnknownOutcomes(self.notes, self.has_result)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
@@ -223,44 +220,27 @@ class Replay:
         self.made_labels: Final[set[str]] = set()
         self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
         self.cause: Final = Origin(run_module=module, run_classes=classes).cause
-        self.asked_in: Final[dict[str, list[Note]]] = {}
         self.control: Control | None = None
-        self.before_cancel: Callable[[Call], Awaitable[bool]] | None = None
         self.permits: Permits | None = None
         self.skips_pauses = self.has_races = self.has_blocks = False
         self._agent, self._module, self._classes = agent, module, classes
         self._gate, self._rng, self.guard = gate, rng, guard
         self._completed: dict[str, int] = {}
-        self.questions: Final = EqualQuestions(run, self.origins, self.notes, self._completed)
         self._key_readers: set[str] = set()
         self._spare_copies: SpareCopies = {}
 
     async def load(self, steps: Sequence[EarlierStep]) -> None:
-        """Learn what earlier executions have stored. A plain run loads its lasting steps first."""
+        """Learn what earlier executions have stored. The lasting steps must have been loaded."""
         notes = await self.notes.load(steps)
         steps = [*steps, *self._unfinished_children(steps)]
         self.is_replay = bool(steps)
-        self.stored.load(steps)
+        await self.stored.load(steps, notes)
+        self.journal.load(notes)
         if any(note.kind in (FAILURE, BEGUN) and "error" in note.value for note in notes):
             self.earlier_error_classes = local_error_classes()
-        for step in steps:
-            label, digest, count = call_parts(step.name)
-            self.has_blocks |= label == LIMIT
-            self.origins.add(digest, count, step.begun_seq)
-            if step.is_completed:
-                self._completed[step.name] = step.ended_seq
-        if not self.control:
-            self.questions.load(steps, notes)
-            for each in self.stored.lasting.values():  # A replay doesn't ask `done()` inside a block that it skips.
-                if each.step and each.step.ended_seq:
-                    self.origins.add_ended(each.id, each.step.ended_seq)
-        for note in notes:
-            if note.kind in (FAILURE, WAIT):
-                self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]), note.seq)
-            elif note.kind == KEYED:
-                self._key_readers.add(note.value["step"])
-            for outer in note.value.get("next", ()) if note.kind == ASKED else ():
-                self.asked_in.setdefault(outer, []).append(note)
+        self.has_blocks = self.stored.has_label(LIMIT)
+        self._completed |= {step.name: step.ended_seq for step in steps if step.is_completed}
+        self._key_readers |= {note.value["step"] for note in notes if note.kind == KEYED}
 
     def _unfinished_children(self, steps: Sequence[EarlierStep]) -> list[EarlierStep]:
         """A plain child gets its step only with its result. Until then, its note stands for a step that has begun."""
@@ -288,133 +268,122 @@ class Replay:
                 `with_retries` around `attempt`.
         """
         with outside_runs():
+            await self.begin(call)
+            if call.has_outcome:
+                return call.result
             try:
-                await self.begin(call)
-                result = call.result if call.has_outcome else await self._make(call, make)
-            except Exception:
-                if self.is_replay:
-                    await self.outdated.check_inner_outcome(call)
+                with nullcontext() if call.once_per is None else marking(call):
+                    result = await make(call)
+                if self.permits:
+                    await self.permits.check_outcome(call)
+            except BaseException as error:
+                await self.end(call, error)
                 raise
-            if self.is_replay:
-                await self.outdated.check_inner_outcome(call)
-                if self._has_become_effect(call):
-                    await self.outdated.check_late_effect(call)
+            await self.end(call, None)
             return result
 
-    async def _make(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> JSON:
-        try:
-            with nullcontext() if call.once_per is None else marking(call):
-                result = await make(call)
-            if self.permits:
-                await self.permits.check_outcome(call)
-        except BaseException as error:
-            await self.end(call, error)
-            raise
-        await self.end(call, None)
-        return result
-
     async def begin(self, call: Call) -> None:
-        """Identify a call and look it up. Unless it then has an outcome, it must be made and passed to `end`."""
-        scope, control = call.caller.scope, self.control
+        """Find a call and wait for its turn. Unless it then has an outcome, it must be made and passed to `end`."""
+        scope = call.caller.scope
+        scope.call_begins(call)
         try:
-            if control:
-                await control.call_begins(call)
-            elif self.is_replay:
-                count_call(1)
-                if is_known_by_order(call) and not scope.asked_done:  # `done()` sets the calls of its items apart.
-                    self.swappable.check_replayed(call)
-            call.number = scope.failures.call_begins(call.label, call.caller.handling)
-            self.warn_if_past_cancel(scope)
-            if self.has_races:
-                call.contestants, call.all_contestants = contestants_in(scope), contestants_around(scope)
-                for each in call.all_contestants:
-                    each.loose_ends.call_begins(call, is_cleanup=each.is_stopped)
-            for each in call.contestants:
-                await each.call_begins()
-            call.count = call.count or await self.after_error(scope).own_count(call)
+            await self._count(call)
             with scope.order.looking():
                 await self._identify(call)
-                if control:
-                    control.call_is_identified(call)
                 await self._look_up(call)
-                if call.given and call.has_outcome:  # A later read would let other results overtake this one.
-                    await self.divergence.mix_ups.with_arguments(call)
-                if call.failure and call.failure.seq and scope.inside:  # The end of a graph's node can't wait for this.
-                    await read_later_calls(scope)
-                if call.owner:
-                    await self.divergence.mix_ups.check_owner(call)
-                if call.once_step and call.has_outcome:
-                    await self.divergence.mix_ups.check_once_arguments(call, call.once_step)
-                if self.divergence.mix_ups.minds_classes(call):
-                    await self.divergence.mix_ups.check_classes(call)
-            if self.divergence.lost_tasks:
-                self.divergence.lost_tasks.check(call)
-            for each in call.contestants:
-                await each.admit(call.key, has_outcome=call.has_outcome)
-            if control:
-                if self.before_cancel and await self.before_cancel(call):
-                    control.call_is_identified(call)
-                    await self._look_up(call)
-                await control.admit(call)
-            if self.is_replay:
-                self.delayed_tasks.check(call)
-            if may_undo(call):
-                for around in scope.chain:
-                    around.failures.step_runs(call)
-            await self.after_error(scope).call_begins(call)
-            if call.does_work:
-                call.work_numbers = tuple(around.failures.count_work() for around in scope.chain)
-            may_repeat = (call.effect or call.once_per is not None) and (
-                self.is_replay or self.stored.by_name or self.stored.lasting
-            )
-            is_new = not (call.has_outcome or self.stored.get(call.name))
-            if is_new and may_repeat:
-                await self._check_new_effect(call)
-            elif is_new and self.is_replay and call.label in ACTS_ON_OTHERS:
-                await self.outdated.check_target(call)
-            elif call.given or self.divergence.kept:
-                await self.divergence.check_result_is_own(call)
-            if is_new and not call.is_kept:
-                self.unknown_outcomes.check_new_call(call)
-            if call.label in READS and call.has_outcome:
-                await self.divergence.check_read(call)
-            if call.step and call.step.step.on_admitted:
-                call.step.step.on_admitted()
-            if self.has_races:
-                await self._proceed_in_races(call)
-            if scope.inside:
-                takes_key = call.step is not None and call.step.step.takes_key
-                scope.report(
-                    call.label,
-                    call.name,
-                    uses_key=takes_key or self.reads_key(call.label),
-                    own_id=call.own_id,
-                    handling=call.caller.handling,
-                    takes_key=takes_key,
-                )
-                if call.name.startswith(self.run_name):
-                    self.stored.add_inner(call.name, Origin.of(call.cause))
+            await self._take_turn(call)
+            await self._proceed(call)
             if not call.has_outcome:
-                if self.is_replay and (call.label in EVENT_WAITS or self.is_effect(call)):
-                    await self.replaced_steps.note_results_in_use(scope)
                 if self.permits:
                     await self.permits.take_for_blocks(call)
                 call.began = scope.order.now()
                 self.made_labels.add(stored_label(call.label))
                 return
-            if self.permits:
-                await self.permits.check_outcome(call)
-            if call.failure is not None and not call.contestants and not call.is_question:
-                scope.failures.on_their_way[call.failure.name] = call.failure
-            if not call.caller.is_thread or (scope.run.is_async_workflow and not scope.inside):
-                await scope.order.wait(call.stored_seq, call.key, call.contestants)
-            await _before_outcome(call)
-            if call.failure is not None:
-                raise replayed_error(call, call.failure)  # noqa: TRY301
+            await self._replay_outcome(call)
         except BaseException as error:
             self._call_ends(call, error)
             raise
         self._call_ends(call, None)
+
+    async def _count(self, call: Call) -> None:
+        """Tell the workflow and the races around a call that it begins."""
+        scope = call.caller.scope
+        call.began_s = scope.run.loop.time()
+        if self.control:
+            await self.control.call_begins(call)
+        elif self.is_replay:
+            count_call(1)
+            if is_known_by_order(call):
+                self.swappable.check_replayed(call)
+        call.number = scope.failures.call_begins(call.label, call.caller.handling)
+        if self.has_races:
+            call.contestants, call.all_contestants = contestants_in(scope), contestants_around(scope)
+            for each in call.all_contestants:
+                each.loose_ends.call_begins(call, is_cleanup=each.is_stopped)
+            for each in call.contestants:
+                with self.journal.resting(call):
+                    await each.call_begins()
+        call.count = call.count or await self.after_error(scope).own_count(call)
+
+    async def _take_turn(self, call: Call) -> None:
+        """Return when a call may proceed. A cancel that has reached it in an earlier execution comes first."""
+        journal, control = self.journal, self.control
+        if self.lost_tasks:
+            self.lost_tasks.check(call)
+        for each in call.contestants:
+            with journal.resting(call):
+                await each.admit(call.key, has_outcome=call.has_outcome)
+        if control and (cancel_seq := control.cancel_seq(call)):
+            await journal.turn(call, cancel_seq)
+            with journal.resting(call):
+                await control.replay_cancel(call)
+        await journal.turn(call)
+        if control:
+            await control.admit(call)
+        call.is_admitted = True
+        journal.call_is_made(call)
+
+    async def _proceed(self, call: Call) -> None:
+        """Record a call that has had its turn, for the retries, races and adapters around it."""
+        scope = call.caller.scope
+        if may_undo(call):
+            for around in scope.chain:
+                around.failures.step_runs(call)
+        await self.after_error(scope).call_begins(call)
+        if call.does_work:
+            call.work_numbers = tuple(around.failures.count_work() for around in scope.chain)
+        if not (call.has_outcome or call.was_begun):
+            self.unknown_outcomes.check_new_call(call)
+            if self.is_replay and self.is_effect(call):
+                await self.lost_changes.check_effect(call)
+        if call.step and call.step.step.on_admitted:
+            call.step.step.on_admitted()
+        if self.has_races:
+            await self._proceed_in_races(call)
+        if scope.inside:
+            takes_key = call.step is not None and call.step.step.takes_key
+            scope.report(
+                call.label,
+                call.name,
+                uses_key=takes_key or self.reads_key(call.label),
+                own_id=call.own_id,
+                handling=call.caller.handling,
+                takes_key=takes_key,
+            )
+            self.journal.add_inner(call)
+
+    async def _replay_outcome(self, call: Call) -> None:
+        """Wait until a stored outcome is next, and raise it if it is a failure."""
+        scope = call.caller.scope
+        if self.permits:
+            await self.permits.check_outcome(call)
+        if call.failure is not None and not call.contestants and not call.is_question:
+            scope.failures.on_their_way[call.failure.name] = call.failure
+        if not call.caller.is_thread or (scope.run.is_async_workflow and not scope.inside):
+            await scope.order.wait(call.stored_seq, call.key, call.contestants)
+        await _before_outcome(call)
+        if call.failure is not None:
+            raise replayed_error(call, call.failure)
 
     async def _proceed_in_races(self, call: Call) -> None:
         if not call.has_outcome:
@@ -438,68 +407,67 @@ class Replay:
         """Store the failure of a call that was really made, and wait until its caller may see how it has ended."""
         scope = call.caller.scope
         try:
+            if error is None and scope.inside and call.label != LIMIT:
+                self.was_stored(call)
             if self.control:
                 await self.control.call_was_made(call, error)
-            if scope.failures.has_ended or scope.run.has_ended:
+            if scope.failures.has_ended or scope.run.has_ended or error is self.journal.refusal is not None:
                 if isinstance(error, Exception):
                     await forget_inner_failures(call)
                 return  # The code has left this call behind.
             self.unknown_outcomes.call_was_made(call, error)
-            if isinstance(error, Exception) or (error is not None and call.has_raised_cancel):
-                await store_failure(call, error)
-            if call.caller.is_thread:
-                return
-            if isinstance(error, Exception | None) or call.has_raised_cancel:
-                await scope.order.after_kept(call.began, call.key, call.contestants)
-                await _before_outcome(call)
-            elif isinstance(error, asyncio.CancelledError) and not call.has_lost:
-                scope.cancelled = call.label
+            if error is None:
+                await self._return_in_order(call, call.name)
+            elif isinstance(error, Exception) or call.has_raised_cancel:
+                self.storing(call)
+                await self._return_in_order(call, (await store_failure(call, error)).name)
         except BaseException as later:
             error = later
             raise
         finally:
             self._call_ends(call, error)
 
-    async def check_named_step(self, caller: Caller, name: str) -> Call:
-        """Check a call of `agent.step` in a plain run or inside a step. It stores and finds its outcome by itself."""
-        call, divergence = Call(caller, NAMED_STEP, digest_of([NAMED_STEP, name]), name, once_per=()), self.divergence
-        if self.stored.lasting:
-            call.cause = Origin(outer=outer_of(caller.scope)).cause
-            divergence.ask_for(call)
-            with outside_runs():
-                if self.stored.get(call.name):
-                    await divergence.check_result_is_own(call)
-                elif await divergence.candidates.of(call) and await self.log.find(call.name) is None:
-                    await divergence.check(call)
-                await self.notes.write()
-        return call
+    def storing(self, call: Call) -> None:
+        """Hold back the outcomes of parallel calls while that of this one is being stored, since it may come first."""
+        if call.caller.scope.is_parallel and not call.caller.is_thread:
+            call.caller.scope.order.hold(call)
+
+    async def _return_in_order(self, call: Call, stored_as: str) -> None:
+        """Let the code get new outcomes as a replay will deliver them: one at a time, and in the order of the log."""
+        order = call.caller.scope.order
+        if call.caller.is_thread:
+            return
+        if call.caller.scope.is_parallel:
+            seq = self.log.ended_seq(stored_as)
+            if not seq and call.label == RECEIVE and (found := await self.log.find(stored_as)):
+                seq = found.ended_seq
+            order.release(call)
+            await order.wait(seq or math.inf, call.key, call.contestants)
+        else:
+            await order.after_kept(call.began, call.key, call.contestants)
+        await _before_outcome(call)
 
     def _call_ends(self, call: Call, error: BaseException | None) -> None:
-        caller = call.caller
+        scope, control = call.caller.scope, self.control
+        scope.calling.pop(call, None)
+        scope.order.release(call)
         for each in call.contestants:
             each.call_ends(call.key)
         for each in call.all_contestants:
             each.loose_ends.call_ends(call, error)
-        if call.label == ASK and call.key and call.has_lost and isinstance(error, asyncio.CancelledError):
-            caller.scope.open_questions[call.digest, caller.made_for] = call.count  # as after a timeout
-            self.questions.record_lost(call.key)
-        if call.once_per and isinstance(error, Exception | None):
-            caller.scope.record_end(call.name)
-        if self.stored.by_name and call.label != LIMIT and isinstance(error, Exception | None):
-            self.newest_outcomes.add(caller.scope, call.label, call.outcome_seq if call.has_outcome else math.inf)
-        self.added_effects.call_ends(call)
-        if self.is_replay and error is None:
-            self.outdated.call_returns(call)
-        if self.is_replay and (error is None or self.notes.get(FAILURE, call.key)):
-            self.replaced_steps.call_ends(call, has_failed=error is not None)
-            self.delayed_tasks.call_ends(call)
-        for scope in caller.scope.chain if self.is_effect(call) else ():
-            scope.failures.effect_ends(call, error)
+        if isinstance(error, asyncio.CancelledError) and call.key:
+            if call.label == ASK and call.has_lost:
+                scope.open_questions[call.digest] = call.count  # as after a timeout
+            is_own = call.has_raised_cancel or (call.failure is not None and call.failure.value.get("is_cancel"))
+            if not (is_own or call.is_in_loser or scope.run.has_ended) and (control is None or control.is_cut(call)):
+                self.journal.call_is_cut(call, scope.run.loop.time() - call.began_s)
+        for around in scope.chain if self.is_effect(call) else ():
+            around.failures.effect_ends(call, error)
         if error is None and call.label in EVENT_WAITS and call.label != SLEEP:
-            caller.scope.failures.count_work()  # What others have done meanwhile may have replaced a failed call.
-        self.after_error(caller.scope).call_ends(call, error)
-        if self.control:
-            self.control.call_ends(call, error)
+            scope.failures.count_work()  # What others have done meanwhile may have replaced a failed call.
+        self.after_error(scope).call_ends(call, error)
+        if control:
+            control.call_ends(call, error)
         elif self.is_replay:
             count_call(-1)
 
@@ -511,86 +479,60 @@ class Replay:
 
     async def _identify(self, call: Call) -> None:
         """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
-        caller, scope = call.caller, call.caller.scope
-        wait = 0 if call.is_question else 1
+        scope = call.caller.scope
         await self.once_orders.check(call.label, call.once_per or ())
         if call.step:
             values = [call.step.arguments[name] for name in call.step.identity]
-            if has_objects(classes := classes_in(values)):
-                self.divergence.mix_ups.warn_of_hidden_difference(call, classes, values)
+            classes = classes_in(values)
             call.classes = marks_with_subclass_fields(values) if call.effect and has_objects(classes) else classes
         elif call.values and (call.values.is_sent or call.label.startswith(CHILD)):
             call.classes = classes_in([call.values.objects])
         elif (once := call.once_step) and has_objects(call.classes):
-            self.divergence.mix_ups.warn_of_hidden_difference(call, call.classes, once.once_values)
-            call.name = await former_once_name(once.step, once.once_values, self.log, self.origins) or call.name
+            call.name = await former_once_name(once.step, once.once_values, self.log) or call.name
             call.digest = digest_of([call.name, scope.inside])
-        if call.is_question and scope.asked_done:
-            _, call.count, wait = await self.questions.choose(caller, call.digest)
-        # After `done()` a former call takes no count, since that may be the count of a later equal call.
-        elif not (scope.asked_done and self.stored.by_name and await self._take_former(call)):
-            call.count = await self._take_count(call)
-            while self.after_error(scope).is_outdated(call):
-                call.count = scope.counts.next(call.digest)
-            if call.label == EDIT_CONTEXT and call.once_given:
-                self.after_error(scope).separate_edit(call)
-            if self.stored.by_name and not scope.asked_done:
-                await self._take_former(call)
-            if self.stored.digests and (former := await find_respelled(call, self.run_name, self.stored, self.origins)):
-                _, call.digest, call.count = call_parts(former.name)
-        count = call.count
-        if caller.made_for:
-            _check_asked_ahead(call)
-        site = caller.site if caller.made_for or caller.within else ""
-        outer = outer_of(scope)
-        outer_done = ""
-        if call.effect and (step := next((each for each in scope.after_done if each.made_for or each.within), None)):
-            outer_done = f"{step.made_for}/{step.site}/{step.within}"
-        place = caller.made_for, site, call.module, self._module, caller.within, outer
-        effect = call.effect, call.identified_by, call.identity, outer_done
-        in_handler = "1" if (call.effect or call.given) and caller.handling is not None else ""
-        inputs = call.given, call.tool_input, call.step.step.turn_input if call.step else ""
-        origin = Origin(*place, *effect, call.classes, self._classes, in_handler, *inputs, caller.left, call.owner)
-        if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
-            self.origins.add(call.digest, count, origin)
-        wait = wait or scope.counts.next(f"{call.digest}:{count}")
-        if call.is_question and not self.control:
-            self.questions.take(caller, Wait(call.digest, count, wait), origin)
-        call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
-        call.key, call.cause = call_key(call.digest, count, wait), origin.cause
-        if self.notes.has_any(KEPT):
-            self.divergence.take_kept_name(call)
+        call.count = call.count or self._take_count(call)
+        while self.after_error(scope).is_outdated(call):
+            call.count = scope.counts.next(call.digest)
+        if call.label == EDIT_CONTEXT and call.once_given:
+            self.after_error(scope).separate_edit(call)
+        if not call.name:
+            if self.stored.has_label(call.label):
+                await take_former(call, self.run_name, self.stored)
+                self.matching.take_stored(call)
+            call.name = call_name(self.run_name, call.label, call.digest, call.count)
+        if self.journal.decisions.keep:
+            self.matching.take_kept(call)
+        wait = scope.counts.next(f"{call.digest}:{call.count}") if call.is_question else 1
+        call.key, call.cause = call_key(call.digest, call.count, wait), self.origin_of(call).cause
+        call.was_begun = self.stored.get(call.name) is not None
         scope.record_call(call.name)
         for each in call.contestants:
-            each.call_is_identified(call.key, MadeCall(call.digest, count, call.name, call.is_question))
-        if self.stored.by_name or self.stored.lasting:
-            self.divergence.call_is_identified(call)
-        if call.step and not (self.divergence.first_new or call.name in self.stored.by_name):
-            self.divergence.first_new = call.label
+            each.call_is_identified(call.key, MadeCall(call.digest, call.count, call.name, call.is_question))
+        if self.control:
+            self.control.call_is_identified(call)
 
-    async def _take_count(self, call: Call) -> int:
-        caller, scope = call.caller, call.caller.scope
-        count = call.count or scope.open_questions.pop((call.digest, caller.made_for), 0)
-        if not count and (scope.asked_done or call.twins):
-            count = await scope.counts.choose(
-                call.digest, caller.wanted(call.twins), self.origins, call.label, is_effect=bool(call.effect)
-            )
+    def _take_count(self, call: Call) -> int:
+        count = call.caller.scope.open_questions.pop(call.digest, 0)
         if not count and call.contestants:
             count = call.contestants[0].own_count(call.digest)
-        if call.given and not count and call.step and call.step.identity:  # Parallel calls come in any order.
-            count = scope.counts.take_first_free(
-                call.digest, call.given, await self.divergence.mix_ups.with_arguments(call)
-            )
-        if not count and call.digest in self.stored.digests and self.divergence.mix_ups.minds_classes(call):
-            count = scope.counts.take_first_free(
-                call.digest, call.classes, await self.divergence.mix_ups.counts_for_classes(call)
-            )
-        return count or scope.counts.next(call.digest)
+        return count or self.matching.take_count(call)
 
-    async def _take_former(self, call: Call) -> bool:
-        if former := await find_former(call, self.run_name, self.stored, self.origins):
-            _, call.digest, call.count = call_parts(former.name)
-        return former is not None
+    def origin_of(self, call: Call) -> Origin:
+        """Return what is stored about a call beside its name."""
+        scope = call.caller.scope
+        return Origin(
+            module=call.module,
+            run_module=self._module,
+            outer=outer_of(scope),
+            effect=call.effect,
+            identity=call.identity,
+            classes=call.classes,
+            run_classes=self._classes,
+            in_handler=handler_mark(call.caller),
+            given=call.given,
+            tool_input=call.tool_input,
+            arguments=arguments_text(call.arguments),
+        )
 
     async def _look_up(self, call: Call) -> None:
         if outer := call.caller.scope.inside:
@@ -603,22 +545,6 @@ class Replay:
 
     # Make it, and store its outcome
 
-    async def _check_new_effect(self, call: Call) -> None:
-        for each in call.contestants:  # If the call is kept, a wait behind it may have ended before those of rivals.
-            each.set_turn(call.key, 0)
-        if await self.divergence.check(call):  # It has waited, and a person may have given it another name.
-            if self.control:
-                self.control.call_is_identified(call)
-            await self._look_up(call)
-            if self.control:
-                await self.control.admit(call)
-        self.divergence.warn_if_beside_keep(call)
-        await self.outdated.check_effect(call)
-        if not call.has_outcome:
-            await self.lost_changes.check_effect(call)
-        for each in () if call.has_outcome else call.contestants:
-            each.set_turn(call.key, math.inf)
-
     async def with_retries(self, call: Call, step: StepFunction, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
         """Return the result of the first attempt (0, 1, ...) that succeeds, or raise the error of the last one."""
         failed = await self.control.resume_attempts(call) if self.control else 0
@@ -626,6 +552,7 @@ class Replay:
             try:
                 return await attempt(number - 1)
             except Exception as error:
+                call.caller.scope.order.release(call)
                 pause_s = self.plan_retry(step.label, step.retry, error, number)
                 if pause_s is None:
                     raise
@@ -658,6 +585,7 @@ class Replay:
 
         async def function(inner: Scope, filled: Mapping[str, object]) -> JSON:
             result = await invoke(step_call, inner, filled)
+            await self.journal.reach(inner)
             call.has_returned = True
             return result
 
@@ -675,13 +603,14 @@ class Replay:
             inner.effect_key = effect_key if step.takes_key or step.once_per else ""
             if not call.effect and step.identified_by is None:
                 inner.on_key_read = partial(self._key_was_read, call)
-            elif await self._has_changed_since_begin(call):
+            elif self._has_changed_since_begin(call):
                 inner.on_key_read = partial(scope.run.warn, _KEY_FOR_OTHER_ARGUMENTS.format(call.label))
             result = await self._call_function(call, inner, partial(function, inner, filled))
             if self.reads_key(call.label):
                 await self._store_key_reader(call.label)
             if has_state:
                 changes = state.operations(self.guard)
+            self.storing(call)
             return result
 
         # A running step may be waiting for this one, or for the state that it has locked.
@@ -692,15 +621,18 @@ class Replay:
                 await self.notes.forget(call.to_forget)
                 call.to_forget.clear()
                 await self.notes.write()
-                # A replay has to know that a tool has begun, since a guardrail may now refuse it.
-                needs_begin = step.is_tool or step.is_budgeted or call.needs_origin
+                # A replay has to know that a tool has begun, since a guardrail may now refuse it. The same goes
+                # for the fallback after a timeout.
+                needs_begin = step.is_tool or step.is_budgeted or bool(scope.last_cuts)
                 return await self.log.step(
                     call.name,
                     effect,
                     repeats=repeats,
                     arguments=step_call.to_record(call.classes) if keeps_arguments else None,
                     change=(lambda: changes) if has_state else None,
-                    cause=_once_origin(call, step_call).cause if step.once_per else call.cause,
+                    cause=Origin(classes=call.classes, given=step_call.free_digest).cause
+                    if step.once_per
+                    else call.cause,
                     # The answer to a begin has the key, and shows whether the state in memory is still the newest.
                     may_defer=not (step.once_per or step.takes_key or has_state or needs_begin),
                     shown=step_call.given,
@@ -717,11 +649,6 @@ class Replay:
 
     async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         cancels = cancels_of_task()
-        if inner.id in self.asked_in:
-            function = partial(call_with_answers, inner, call.label, function)
-        if is_of_program(inner, call.label):  # An adapter checks its tools itself.
-            inner.effects = Effects(inner, f"step {call.label}")
-            function = partial(inner.effects.around, function)
         try:
             result = await (self.control.attempt(call, inner, function) if self.control else function())
         except Exception as error:
@@ -742,13 +669,18 @@ class Replay:
             raise
         finally:
             call.has_used_key |= inner.has_used_key
-        self.warn_if_past_cancel(inner)
         return result
 
     async def store(self, call: Call, effect: Effect, *, may_defer: bool = False) -> JSON:
         """Run an effect that is safe to repeat with its key, such as a write, and store its result."""
+
+        async def then_storing(effect_key: str) -> JSON:
+            result = await effect(effect_key)
+            self.storing(call)
+            return result
+
         await self.notes.write()
-        stored = await self.log.step(call.name, effect, repeats=True, cause=call.cause, may_defer=may_defer)
+        stored = await self.log.step(call.name, then_storing, repeats=True, cause=call.cause, may_defer=may_defer)
         self.was_stored(call)
         return stored
 
@@ -758,7 +690,7 @@ class Replay:
 
     def was_stored(self, call: Call) -> None:
         """Record that the result of a call is stored. The next attempt at an outer step looks for it."""
-        self._completed[call.name] = 0
+        self._completed.setdefault(call.name, 0)
 
     def has_result(self, name: str) -> bool:
         """Return whether the result of the call with this name is known to be stored."""
@@ -766,7 +698,8 @@ class Replay:
 
     def add_note(self, kind: str, call: Call, **value: JSON) -> Note:
         """Make a note about a call. It is stored before the next call is made."""
-        about = {"digest": call.digest, "count": call.count, "origin": call.cause}
+        call.is_noted = True
+        about = {**call.record, "digest": call.digest, "count": call.count}
         return self.notes.add(kind, call.key, about | value, self.cause)
 
     def was_retried_after(self, refusal: JSON) -> bool:
@@ -781,16 +714,10 @@ class Replay:
         """Return whether a call of this step has read its key in this run, which makes the step an effect."""
         return bool(self._key_readers) and stored_label(label) in self._key_readers
 
-    def _has_become_effect(self, call: Call) -> bool:
-        """Return whether a workflow's new call has begun as a plain step, and has then read its key."""
-        if not (self.control and self.reads_key(call.label)) or call.effect or call.has_outcome:
-            return False
-        return not ((stored := self.stored.get(call.name)) and stored.seq)
-
-    async def _has_changed_since_begin(self, call: Call) -> bool:
+    def _has_changed_since_begin(self, call: Call) -> bool:
         """Return whether a step with `identified_by` but no stored arguments was begun with other ones."""
         stored = self.stored.by_name.get(call.name) if call.given and not call.effect else None
-        return bool(stored and stored.step and await self.divergence.mix_ups.has_other_arguments(call, stored))
+        return bool(stored and stored.step and stored.origin.given not in ("", call.given))
 
     def _key_was_read(self, call: Call) -> None:
         """The note is written beside the running step, since that may never end."""
@@ -810,36 +737,15 @@ class Replay:
             self.notes.add(KEYED, key, {"step": stored_label(label)}, self.cause)
         await self.notes.write()
 
-    # Cancels
-
-    def warn_if_past_cancel(self, scope: Scope) -> None:
-        """Warn if the code continues after it has cancelled one of its calls, since a run does not remember that."""
-        if scope.cancelled and self.control and self.control.replays_cancel(scope.cancelled):
-            scope.cancelled = ""
-        if scope.cancelled and not ((task := asyncio.current_task()) and task.cancelling()):
-            pitfalls.call_was_cancelled(scope.cancelled)
-            scope.cancelled = ""
-
 
 def outer_of(scope: Scope) -> str:
-    """Return `Origin.outer` for the calls in a scope."""
-    return ",".join([each.id for each in scope.chain[1 : 1 + _OUTER_STEPS]])
-
-
-def _once_origin(call: Call, made: StepCall) -> Origin:
-    """Return what later runs compare with their own call, when they get the result of this step with `once_per`."""
-    return Origin(owner=call.owner, classes=call.classes, given=made.free_digest)
+    """Return `Origin.outer` for the calls that the running code makes in a scope."""
+    ids, (lasting, mark) = [each.id for each in scope.chain[1:]], INPUT_DIGEST.get()
+    if is_mark_of(mark, scope.run.name) and digest_of(lasting) not in ids:  # It is the effect of `agent.step`.
+        ids.append(digest_of(lasting))
+    return ",".join([*ids[:-1][: _OUTER_STEPS - 1], *ids[-1:]])
 
 
 async def _before_outcome(call: Call) -> None:
     for each in call.contestants:
-        await each.before_outcome(call.key, call.outcome_seq or (0 if call.has_outcome else math.inf))
-
-
-def _check_asked_ahead(call: Call) -> None:
-    """Warn about equal calls in a loop over a list that was filtered by `done()`: nothing says whose each one is."""
-    scope, made_for = call.caller.scope, call.caller.made_for
-    if call.name and (step := digest_of(call.name)) != made_for and step in scope.asked_done:
-        scope.asked_ahead = made_for
-    elif call.count > 1 and scope.asked_ahead == made_for:
-        pitfalls.asked_done_ahead(call.label)
+        await each.before_outcome(call.key)

@@ -12,6 +12,7 @@ from weakref import WeakSet
 
 from tallystick._inspection.closures import has_other_closure
 from tallystick._inspection.stacks import calling_line
+from tallystick._inspection.tasks import Survey
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._rpc.forks import forked_error
@@ -21,12 +22,14 @@ from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.changes.former_calls import Values, former_once_name
 from tallystick.runs.disguised_inputs import disguised_input
 from tallystick.runs.first_arguments import make_identified
+from tallystick.runs.former_calls import Values, former_once_name
 from tallystick.runs.hidden_fields import marks_with_subclass_fields
 from tallystick.runs.identity import (
+    DONE,
     IN_LOOP,
+    PATCHED,
     STEP,
     call_digest,
     former_name,
@@ -34,8 +37,10 @@ from tallystick.runs.identity import (
     twin_modules,
 )
 from tallystick.runs.implicit_inputs import owner_digest
+from tallystick.runs.lanes import start_in_given_order
 from tallystick.runs.lookalikes import has_objects
 from tallystick.runs.once_per import OnceSteps
+from tallystick.runs.origin import argument_digests
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
@@ -60,6 +65,8 @@ class Run:
         tasks: those that the code of an async workflow has created.
         tasks_in_steps: the tasks of pools that are calling a step, which needs the event loop.
         main_task: that of such a workflow's function.
+        survey: for a workflow, looks at what its own tasks and threads wait for.
+        has_joined_threads: a thread has joined it with `Agent.use`.
     """
 
     def __init__(
@@ -87,7 +94,9 @@ class Run:
         self.main_task: asyncio.Task[object] | None = None
         self.tasks_in_races: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()
-        self.has_ended = False
+        self.survey: Callable[[], Survey] | None = None
+        self.has_ended = self.has_joined_threads = False
+        start_in_given_order()
         self.is_async_workflow: Final = bool(workflow) and submit is None
         self._pid = os.getpid()
         self.given_agent: object = None
@@ -175,7 +184,7 @@ class Run:
             pitfalls.used_agent_outside_steps(self._own_use)
         if problem := disguised_input(step_call):
             text = f"step {step.label} may get the result of another call, since {problem}"
-            if replay.divergence.is_strict:
+            if self.workflow:
                 raise Invalid(text, metadata={"step": step.label})
             self.warn(text)
 
@@ -200,6 +209,8 @@ class Run:
                 result = await replay.call(call, make)
         if not call.has_outcome:
             return result
+        if step.once_per:
+            await self._once.check_result(call, step_call)
         return step.types.with_first_defaults(
             result, partial(caller.scope.first_defaults, ["result", call.name], counts=False)
         )
@@ -218,7 +229,7 @@ class Run:
     @contextmanager
     def _comparing_closures(self, call: Call, function: object) -> Iterator[None]:
         """Warn if an equal call is running whose function has captured other values."""
-        key = call.digest + call.caller.made_for  # `done()` distinguishes the calls of its items.
+        key = call.digest
         running = self._running.setdefault(key, [])
         if running and has_other_closure(running[-1], function):
             pitfalls.closures_may_swap(call.label)
@@ -251,25 +262,26 @@ class Run:
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
         if step.takes_key and not CURRENT.is_narrowed:
             pitfalls.check_effect_in_graph(step.label)
+        arguments = step_call.given
         if step.identified_by is None:
             is_write = self.workflow and step.takes_state
             call.effect = STEP if step.takes_key or is_write or self.replay.reads_key(step.label) else ""
         elif step.takes_key:
-            call.effect, call.identified_by, call.identity = STEP, digest_of([*step.identified_by]), digest_of(identity)
-            call.given = step_call.digest
+            call.effect, call.given = STEP, step_call.digest
         elif step.identified_by == IN_LOOP:
             is_effect = step.is_tool or step.is_effect
             if is_effect or step.loop_input:
                 agent, *key_and_count = cast("list[JSON]", identity["loop"])
                 call.identity = f"{digest_of(key_and_count)}/{step.loop_input}"
                 if is_effect:
-                    call.effect, call.identified_by, call.tool_input = digest_of(agent), "loop", step.tool_input
+                    call.effect, call.tool_input = digest_of(agent), step.tool_input
         else:
-            call.given = digest_of(step.as_json(step_call.arguments, None))
+            call.given = digest_of(arguments := step.as_json(step_call.arguments, None))
+        call.arguments = argument_digests(self.name, arguments) | {**step.further_arguments}
         if step.name is None:
             call.module, call.twins = module_name(step.function), twin_modules(step.function, step.label)
             former = former_name(step.function)
-            if former and self.replay.origins.has(digest := call_digest(former, inside, identity)):
+            if former and (digest := call_digest(former, inside, identity)) in self.replay.stored.digests:
                 call.label, call.digest = former, digest
         return call
 
@@ -277,35 +289,38 @@ class Run:
         """Do the same as `is_done`, on another thread than that of the event loop."""
         if running_loop() is self.loop:
             raise RuntimeError(f"{step.label}.done() would block the event loop: use `await asyncio.to_thread(...)`")
-        is_done = bool(run_with_callbacks(self.loop, self.submit, lambda _: self.is_done(scope, step, values)))
-        if not self.workflow:
-            scope.record_done(step.label, step.once_name(values), is_done=is_done)  # in the context of this thread too
-        return is_done
+        return bool(run_with_callbacks(self.loop, self.submit, lambda _: self.is_done(scope, step, values)))
 
     async def is_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
         """Return whether a step that happens once for these values has happened."""
         self.check_running()
-        name = step.once_name(values)
+        name, replay = step.once_name(values), self.replay
 
-        async def look(_key: str = "") -> bool:
-            log, classes = self.replay.log, marks_with_subclass_fields([*values])
-            await self.replay.once_orders.check(step.label, step.once_per)
-            former = await former_once_name(step, values, log, self.replay.origins) if has_objects(classes) else None
-            begun = await log.find(former or name)
+        async def look(_key: str) -> bool:
+            log, classes = replay.log, marks_with_subclass_fields([*values])
+            await replay.once_orders.check(step.label, step.once_per)
+            stored_name = (await former_once_name(step, values, log) if has_objects(classes) else None) or name
+            if (
+                not self.workflow
+                and (earlier := replay.journal.earlier_release)
+                and earlier.has_called_for(stored_name)
+            ):
+                return False
+            begun = await log.find(stored_name)
             if begun is None or not begun.is_completed:
                 return False
             if has_objects(classes):
-                await self.replay.divergence.mix_ups.check_once_classes(scope, step, classes, begun)
-            self.replay.origins.add_done(digest_of(name), begun.ended_seq)
+                await self._once.check_classes(scope, step, classes, begun)
             return True
 
-        if self.workflow:  # The answer is stored, so every execution makes the same calls.
-            return bool(await self.record(scope, "done", name, look))
-        with scope.order.looking():
-            is_done = await look()
-        self.replay.origins.loops[digest_of(name)] = step.label
-        scope.record_done(step.label, name, is_done=is_done)
-        return is_done
+        # The answer is stored, so every execution makes the same calls.
+        return bool(await self.call(scope, DONE, name, lambda call: replay.store(call, look, may_defer=True)))
+
+    async def patched(self, scope: Scope, name: str) -> bool:
+        """Return False if the run has passed this place with earlier code. See `Agent.patched`."""
+        self.check_running()
+        call = Call(scope.caller(), PATCHED, "")
+        return bool(await on_loop(self.loop, lambda: self.replay.journal.patched(call, name)))
 
     # Other calls
 
@@ -379,8 +394,8 @@ class Run:
             self.loop.call_soon_threadsafe(self.replay.notes.warn, warning)
 
     def result_has_changed(self, problem: Invalid) -> None:
-        """Stop a strict run, or else warn, since the code would quietly act on another value than it had before."""
-        if self.replay.divergence.is_strict:
+        """Stop a workflow, or else warn, since the code would quietly act on another value than it had before."""
+        if self.workflow:
             raise problem
         self.replay.class_problem = problem.message
         self.warn(problem.message)

@@ -7,16 +7,16 @@ import heapq
 import itertools
 import math
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tallystick._frameworks import framework_context
-from tallystick._inspection.stacks import call_site
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import without_shape
@@ -24,22 +24,24 @@ from tallystick._util.caller_thread import CALLER_ERROR, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
+from tallystick.runs.counts import Counts
 from tallystick.runs.current import CURRENT as CURRENT
-from tallystick.runs.current import IN_ADAPTER, RUN_GUARD
-from tallystick.runs.equal_calls import ITEM_CHARS, Counts, Wanted
+from tallystick.runs.current import FRAMEWORK_LOOPS, IN_ADAPTER, RUN_GUARD
+from tallystick.runs.identity import CHILD, ONCE
+from tallystick.runs.labels import ADDRESSED
+from tallystick.runs.lanes import LANE
 from tallystick.runs.notes import DEFAULTS
 from tallystick.runs.retries.failures import Failures
 from tallystick.runs.shapes import made_defaults
 
 if TYPE_CHECKING:
+    from tallystick.runs.call import Call
+    from tallystick.runs.history import StoredCall
+    from tallystick.runs.journal import Cursor
     from tallystick.runs.limits.parents_place import ParentsPlace
-    from tallystick.runs.retries.dropped_effects import Effects
+    from tallystick.runs.notes import Note
     from tallystick.runs.run import Run
     from tallystick.runs.step_clock import StepClock
-    from tallystick.runs.stored_calls import StoredCall
-
-_DONE_ANSWERS: Final = 5
-"""A task keeps the last answer of `done()` for at most this many functions."""
 
 WAKE_ITERATIONS: Final = 12
 """Iterations of the event loop before each result. They let new tasks make their calls, and let the last
@@ -47,13 +49,6 @@ result reach whoever waits for it: each level of `gather`, `wait` or `wait_for` 
 
 _HOLD_S: Final = 5.0
 """The longest hold. Its call may be waiting for a lease that one of the held calls has."""
-
-
-class _DoneAnswer(NamedTuple):
-    label: str
-    step: str
-    is_done: bool
-    ends_before: int
 
 
 class Action(NamedTuple):
@@ -82,39 +77,42 @@ class Scope:
             finished tool is called again, by a retry or after the approval that the tool itself had asked for.
         context: the context variables as they were when its step began, if the program uses an agent framework.
         asked: the digests of the names of the calls that were made in it, at any depth.
-        unasked: by label, the stored calls that it may yet ask for.
-        later_calls: those that it hadn't asked for when `handled_failures.py` looked; None until then.
-        stand_ins: by the name of a stored call, a function that makes the new call which was taken for it.
-        after_done: the callers of its step and of those around it that had asked `done()`, the outermost first.
+        cursor: how far its code has come in its history; None until the journal has made it.
+        unasked, by_arguments: what the search for its calls has found so far, by label.
+        calling: its calls in progress, each with its task.
+        ending: the tasks that wait for its history outside a call.
+        is_parallel: two of its calls have been in progress at the same time.
+        last_cuts: the notes about the calls that its code has cut off, until it continues outside a handler.
+        task, coroutine, thread: those of its code. Async code has no thread, and a plain function has no task.
+        threads: the unfinished tasks of its pools, as in `Run.threads`.
+        lane: that of the code which has called its step.
+        has_effect: it or a step inside it has used an effect key or `once_per`, or has acted on another agent.
         has_state: the step, or one around it, has the agent's state as a parameter.
-        open_questions: the counts of the questions whose last wait timed out, by digest and by what they are for.
-        asked_done: digests of the steps about which `done()` was asked.
-        asked_ahead: the step for which `done()` last said no, if the code then called one from an earlier `done()`.
-        cancelled: the name of a call that was cancelled, or "".
+        open_questions: the counts of the questions whose last wait timed out, by digest.
         attempt: the number of the step's attempt; 0 for the run itself.
         effect_key: the node's key for a decorated step, or "" if it follows from `Run.effect_seed`; otherwise None.
         may_suspend: a wait in it can suspend the run. That holds for the run itself and for the tools of frameworks.
         open_calls: the number of calls in progress in a step or a tool.
         last_call_s: the time on the event loop at which one of these last began or ended.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
-        had_key: returns whether an earlier attempt is known to have read such a key.
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
         is_graph_part: it is that of a node or a tool under `run_graph`.
         asks_for_framework: it is that of a step in which an adapter asks for the approval of a tool call.
         follows_approval: it is that of a tool which runs again after the approval that it has asked for itself.
-        effects: in a step of the program or a tool, it compares the effects of this attempt with earlier ones.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
         clock: counts the time of an attempt that has a `timeout_s`.
         parents_place: in the scope of an inline child's call, it is shared by the runs that use limits there.
     """
 
-    has_read_key = False
-    had_key: Callable[[], bool] | None = None
+    has_read_key = has_effect = is_parallel = False
+    cursor: Cursor | None = None
+    task: asyncio.Task[Any] | None = None
+    coroutine: object = None
+    thread = 0
     on_call: Callable[[Action], None] | None = None
     is_graph_part = False
     asks_for_framework = False
     follows_approval = False
-    effects: Effects | None = None
     clock: StepClock | None = None
     parents_place: ParentsPlace | None = None
     blocking_agent: Callable[[], object] | None = None
@@ -128,19 +126,17 @@ class Scope:
         self.context: Final = framework_context() if inside else None
         self.asked: Final[set[str]] = set()
         self.unasked: Final[dict[str, list[StoredCall]]] = {}
-        self.later_calls: list[StoredCall] | None = None
-        self.stand_ins: Final[dict[str, Callable[[], Awaitable[None]]]] = {}
-        self.after_done: tuple[Caller, ...] = caller.scope.after_done + (caller,) * bool(caller.asked) if caller else ()
+        self.by_arguments: Final[dict[str, dict[tuple[str, str], deque[int]]]] = {}
+        self.calling: Final[dict[Call, asyncio.Task[Any] | None]] = {}
+        self.ending: Final[list[asyncio.Task[Any] | None]] = []
+        self.last_cuts: list[Note] = []
+        self.threads: Final[dict[object, int]] = {} if inside else run.threads
+        self.lane: Final = LANE.get()
         self.has_state: Final = has_state
         self.counts: Final = Counts()
         self.order: Final = ResultOrder()
         self.failures: Final = Failures(caller.handling if caller else None)
-        self.open_questions: Final[dict[tuple[str, str], int]] = {}
-        self.asked_done: Final[set[str]] = set()
-        self._item_ends: dict[str, int] = {}
-        """The order in which those steps have ended."""
-        self.asked_ahead = ""
-        self.cancelled = ""
+        self.open_questions: Final[dict[str, int]] = {}
         self.attempt = 0
         self.may_suspend = not inside
         self.open_calls = 0
@@ -160,8 +156,8 @@ class Scope:
 
     @property
     def has_taken_key(self) -> bool:
-        """Whether its code is known to have got its own effect key, in this attempt or in an earlier one."""
-        return bool(self.effect_key or self.has_read_key or (self.had_key and self.had_key()))
+        """Whether its code has got its own effect key."""
+        return bool(self.effect_key or self.has_read_key)
 
     @property
     def has_used_key(self) -> bool:
@@ -173,6 +169,32 @@ class Scope:
         call_id = digest_of(name)
         for scope in self.chain:
             scope.asked.add(call_id)
+            self.run.replay.journal.advance(scope)
+
+    def call_begins(self, call: Call) -> None:
+        """Count a call as in progress."""
+        self.is_parallel |= bool(self.calling)
+        self.calling[call] = asyncio.current_task()
+
+    @contextmanager
+    def in_call(self, call: Call | None) -> Iterator[None]:
+        """Do the same within the block. Without a call, it only shows that the task isn't at work."""
+        if call:
+            self.call_begins(call)
+        self.ending.append(task := asyncio.current_task())
+        try:
+            yield
+        finally:
+            self.ending.remove(task)
+            if call:
+                del self.calling[call]
+
+    def runs(self, coroutine: object = None) -> None:
+        """Record that the current task runs its code as this coroutine, or without one that the current thread does."""
+        if coroutine is None:
+            self.thread = threading.get_ident()
+        else:
+            self.task, self.coroutine = asyncio.current_task(), coroutine
 
     def report(
         self,
@@ -184,47 +206,29 @@ class Scope:
         handling: BaseException | None = None,
         takes_key: bool = False,
     ) -> None:
-        """Pass a call to the nearest `on_call`, and then to the `effects` of the steps around it."""
+        """Pass a call to the nearest `on_call`."""
         action = Action(self, label, name, uses_key, own_id, handling, takes_key)
         if on_call := next((each.on_call for each in reversed(self.chain) if each.on_call), None):
             on_call(action)
-        self._add_to_effects(action)
+        if uses_key or name.startswith(ONCE) or label.startswith((*ADDRESSED, CHILD)):
+            self._mark_effect()
 
     def report_key(self) -> None:
         """Record that the code reads a key that follows from the seed. Any thread may call this."""
         action = Action(self, "effect_key", self.inside, uses_key=True)
         if self.on_call:
             self.on_call(action)
-        self._add_to_effects(action._replace(handling=sys.exception()))
+        self._mark_effect()
         if self.on_key_read:
             self.on_key_read()
 
-    def _add_to_effects(self, action: Action) -> None:
+    def _mark_effect(self) -> None:
         for each in self.chain:
-            if each.effects:
-                each.effects.add(action)
+            each.has_effect = True
 
     def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""
         return _entered(self)
-
-    def record_done(self, label: str, step: str, *, is_done: bool) -> None:
-        """Record an answer of `done()`, which holds for the calls of this task until its next one.
-
-        The earlier answers about other functions stay known, since this one may be asked inside their blocks.
-        """
-        self.asked_done.add(digest_of(step))
-        if is_done:  # The code has no reason to ask for the calls inside that step.
-            self.record_call(step)
-        scope, answers = _LAST_DONE.get() or (None, ())
-        around = takewhile(lambda each: each.label != label, answers if scope is self else ())
-        answer = _DoneAnswer(label, digest_of(step), is_done, len(self._item_ends))
-        _LAST_DONE.set((self, (*around, answer)[-_DONE_ANSWERS:]))
-
-    def record_end(self, name: str) -> None:
-        """Record that the code has got the outcome of a call, which may be one that `done()` was asked about."""
-        if (step := digest_of(name)) in self.asked_done:
-            self._item_ends.setdefault(step, len(self._item_ends))
 
     def first_defaults(self, what: JSON, value: object, stored: Any, *, counts: bool = True) -> tuple[Any, bool]:
         """Return the JSON of `value` with the defaults that the first execution made, and whether `value` has those.
@@ -246,17 +250,12 @@ class Scope:
 
     def caller(self, *, is_thread: bool | None = None) -> Caller:
         """Describe the code that is making a call. It must be called in that code's context."""
-        if is_thread is None:  # The blocking client makes its calls on the event loop, for a thread that waits.
-            is_thread = caller_thread.get() is not None
-        handling = sys.exception() or (CALLER_ERROR.get() if is_thread and running_loop() else None)
-        scope, answers = _LAST_DONE.get() or (None, ())
-        if scope is not self:
-            return Caller(self, is_thread, handling)
-        *around, (_, step, is_done, ends_before) = answers
-        outer = [each for each in around if not each.is_done]
-        within = ",".join(f"{digest_of(each.label)[:6]}:{each.step[:ITEM_CHARS]}" for each in outer)
-        left = next((each.step[:ITEM_CHARS] for each in outer if self._item_ends.get(each.step, -1) >= ends_before), "")
-        return Caller(self, is_thread, handling, step, is_done, call_site(caller_thread.get()), within, left)
+        thread = caller_thread.get()  # The blocking client makes its calls on the event loop, for a thread that waits.
+        is_thread = thread is not None if is_thread is None else is_thread
+        is_relayed = is_thread and running_loop() is not None
+        handling = sys.exception() or (CALLER_ERROR.get() if is_relayed else None)
+        is_pooled = is_thread and self.thread != (thread.ident if thread and is_relayed else threading.get_ident())
+        return Caller(self, is_thread, handling, is_pooled, bool(FRAMEWORK_LOOPS.get()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,27 +264,15 @@ class Caller:
 
     Attributes:
         handling: the exception for which it is in an `except` or `finally` block, or None.
-        asked, is_done, site, within: as in `equal_calls.Wanted`.
-        left: as in `equal_calls.Origin`.
+        is_pooled: it is on another thread than the one that runs the function of its scope.
+        is_in_loop: it belongs to the loop of a framework's agent.
     """
 
     scope: Scope
     is_thread: bool
     handling: BaseException | None
-    asked: str = ""
-    is_done: bool = False
-    site: str = ""
-    within: str = ""
-    left: str = ""
-
-    @property
-    def made_for(self) -> str:
-        """The step that the call is made for, or ""."""
-        return "" if self.is_done else self.asked
-
-    def wanted(self, twins: frozenset[str]) -> Wanted:
-        """Say which of several equal stored calls can be this one."""
-        return Wanted(self.asked, self.is_done, self.site, twins, self.within)
+    is_pooled: bool = False
+    is_in_loop: bool = False
 
 
 def record_use(namespace: str, agent: str, branch: str, *, is_write: bool = False) -> None:
@@ -318,23 +305,18 @@ def outside_runs() -> AbstractContextManager[None]:
 
 @contextmanager
 def _entered(scope: Scope | None) -> Iterator[None]:
-    outer, outer_done = CURRENT.set(scope), _LAST_DONE.set(None)
+    outer = CURRENT.set(scope)
     outer_guard = RUN_GUARD.set(guard) if scope and (guard := scope.run.replay.guard) else None
     try:
         yield
     finally:
         if outer_guard:
             RUN_GUARD.reset(outer_guard)
-        _LAST_DONE.reset(outer_done)
         CURRENT.reset(outer)
 
 
 INLINE_CALL: Final[ContextVar[Scope | None]] = ContextVar("tallystick_inline_call", default=None)
 """In a workflow that another one executes with `Agent.run`, the scope of the outermost such call."""
-
-_LAST_DONE: Final[ContextVar[tuple[Scope, tuple[_DoneAnswer, ...]] | None]] = ContextVar(
-    "tallystick_done", default=None
-)
 
 
 class _ReplayedRace(NamedTuple):
@@ -346,7 +328,7 @@ class _ReplayedRace(NamedTuple):
 class ResultOrder:
     """Returns kept results in the order in which their calls completed, so that the same call wins a race again.
 
-    Only the calls of one scope that have been made are ordered. Nothing waits for a call that the code may never make.
+    It orders the calls of one scope that have been made. `journal.py` lets an outcome wait for those that haven't.
 
     Attributes:
         open_races: for each race in progress, the key of the call that will end it, and the contestants around it.
@@ -360,6 +342,7 @@ class ResultOrder:
         self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
         self._holds: dict[object, asyncio.TimerHandle] = {}
         self._earlier_work: dict[str, list[asyncio.Future[None]]] = {}
+        self._settling: asyncio.Future[None] | None = None
         self._iterations_left = 0
         self._is_counting = False
 
@@ -409,6 +392,11 @@ class ResultOrder:
             self._replayed_races.pop(race, None)
             ended.cancel()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether outcomes are on their way to the code."""
+        return bool(self._waiting or self._looking or self._holds)
+
     def now(self) -> int:
         """Return a mark for `after_kept`."""
         return next(self._numbers)
@@ -428,6 +416,14 @@ class ResultOrder:
                     self._replayed_races.pop(race, None)
             else:
                 return
+
+    async def settled(self) -> None:
+        """Wait until the code has got all outcomes that are due. Calls that wait here together continue together."""
+        if self._settling is None or self._settling.done():
+            self._settling = asyncio.get_running_loop().create_future()
+            heapq.heappush(self._waiting, (math.inf, next(self._numbers), self._settling))
+        self._start()
+        await asyncio.wait([self._settling])
 
     def _races_before(self, seq: float, contestants: tuple[object, ...]) -> dict[str, asyncio.Future[None]]:
         races = self._replayed_races.items()

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 from tallystick._util.must_await import MustAwait
 from tallystick.errors import Invalid, TallystickError
 from tallystick.runs.current import CURRENT
-from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
+from tallystick.runs.retry import ATTEMPTS, FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
 from tallystick.runs.step_types import AfterOne, AfterSeveral, AsyncStep, Decorator, FilledFirst, PlainStep
 
@@ -74,8 +74,9 @@ def step(
 ) -> Any:
     """Make a function a step, whose result is stored so that a run doesn't repeat the call after a crash.
 
-    When a run continues (see `Agent.run`), a call with the same function and arguments returns its stored result,
-    wherever the call is in the code by then. A call that was interrupted runs again. Outside a run, a step stores
+    When a run continues (see `Agent.run`), a call with the same function and arguments returns its stored result, and
+    a call that was interrupted runs again. If the code makes other calls than before, the run is held before it does
+    anything new. `identified_by`, `name` and `Agent.patched` declare such a change. Outside a run, a step stores
     nothing, and you have to pass its `effect_key` or `state` yourself.
 
     A call that fails is tried again after a growing pause. If the last attempt fails too, the run remembers the error,
@@ -109,7 +110,8 @@ def step(
     it asks you to pass `effect_key` or `state`, make that the last of at most six parameters, or give it a default.
 
     Args:
-        name: A permanent name for the step, so that it still finds its results after you rename the function.
+        name: A permanent name for the step, so that it still finds its results after you rename or move the function.
+            Without it, the name is that of the file and the function, such as "shop.pay".
         once_per: The parameters that identify an effect which must happen only once in the agent's life, across all of
             its runs. This option needs `name`, and the names must keep their order. In the example, `send.done(7)`
             returns whether ticket 7 has been answered. If the function has no `effect_key`, it is called only once, and
@@ -125,7 +127,7 @@ def step(
             only as the first, second and third, so they must not overlap. If a call with an `effect_key` is unfinished
             and its other arguments have changed, it is first repeated with the stored ones, and the run gets a warning.
             Only arguments that are JSON are stored for that, so such a step refuses template strings.
-            After `retry`, a strict run instead asks a person whether that call has happened.
+            After `retry`, a workflow instead asks a person whether that call has happened.
         attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
             `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`. The last
             error of an inner step ends them too, since that step has had its own attempts.
@@ -145,24 +147,111 @@ def step(
         limit_units: How much of the limit's rate an attempt uses up: a number, a parameter, or such a function.
 
     Raises:
-        Invalid: The options don't fit the function, or another function already has this name. In a strict run, a call
+        Invalid: The options don't fit the function, or another function already has this name. In a workflow, a call
             is also refused if it could get another one's result: a function has a plain argument named `cls` or `self`,
             or a step without `name` is a `partial` with positional values or has a decorator without `functools.wraps`.
     """
 
+    options = name, once_per, identified_by, attempts, RetryPolicy(ATTEMPTS, retry_on, backoff, timeout_s)
+    return _decorated(function, *options, (limit, limit_key, limit_units), asks_model=False)
+
+
+@overload
+def model_call[FilledT: FilledFirst](function: FilledT, /) -> FilledStep[FilledT]: ...
+@overload
+def model_call[AfterTwoT: AfterSeveral](function: AfterTwoT, /) -> FilledAfterTwo[AfterTwoT]: ...
+@overload
+def model_call[AfterOneT: AfterOne](function: AfterOneT, /) -> FilledAfterOne[AfterOneT]: ...
+
+
+@overload
+def model_call[**P, ResultT](function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncStep[P, ResultT]: ...  # type: ignore[overload-overlap]
+
+
+@overload
+def model_call[**P, ResultT](function: Callable[P, ResultT], /) -> PlainStep[P, ResultT]: ...
+
+
+@overload
+def model_call(
+    *,
+    name: str | None = None,
+    once_per: str | Sequence[str] = (),
+    identified_by: str | Sequence[str] | None = None,
+    attempts: int | None = None,
+    retry_on: RetryOn | None = None,
+    backoff: Backoff = FIRST_PAUSE_S,
+    timeout_s: float | None = None,
+    limit: Limit | None = None,
+    limit_key: str | Callable[..., object] | None = None,
+    limit_units: str | Callable[..., float] | float | None = None,
+) -> Decorator: ...
+
+
+def model_call(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    once_per: str | Sequence[str] = (),
+    identified_by: str | Sequence[str] | None = None,
+    attempts: int | None = None,
+    retry_on: RetryOn | None = None,
+    backoff: Backoff = FIRST_PAUSE_S,
+    timeout_s: float | None = None,
+    limit: Limit | None = None,
+    limit_key: str | Callable[..., object] | None = None,
+    limit_units: str | Callable[..., float] | float | None = None,
+) -> Any:
+    """Make a function that asks a model a step. It has the options of `step`, and retries only transient errors.
+
+    A prompt usually changes while runs are open, so name the arguments that identify a call in `identified_by`. The
+    others may then change, and a replay still gets the stored answer. Changing `@step` to `@model_call` keeps the
+    stored calls.
+
+    Example:
+        @tallystick.model_call(identified_by="ticket")
+        async def draft(ticket, prompt, model):
+            return await ask_model(model, prompt)
+
+    Args:
+        retry_on: As for `step`, but the default is `tallystick.is_transient`.
+
+    Raises:
+        Invalid: The options don't fit the function, or another function already has this name.
+    """
+    from tallystick.runs.http_errors import is_transient
+
+    retry = RetryPolicy(ATTEMPTS, is_transient if retry_on is None else retry_on, backoff, timeout_s)
+    options = name, once_per, identified_by, attempts, retry
+    return _decorated(function, *options, (limit, limit_key, limit_units), asks_model=True)
+
+
+def _decorated(
+    function: Callable[..., Any] | None,
+    name: str | None,
+    once_per: str | Sequence[str],
+    identified_by: str | Sequence[str] | None,
+    attempts: int | None,
+    retry: RetryPolicy,
+    limit: tuple[Any, Any, Any],
+    *,
+    asks_model: bool,
+) -> Any:
+    """Return a function as a step, or without a function the decorator for these options."""
+
     def decorate(target: Callable[..., Any]) -> Any:
         if not callable(target):
-            raise Invalid("step decorates a function", metadata={"field": "function"})
-        retry = RetryPolicy(retry_on=retry_on, backoff=backoff, timeout_s=timeout_s)
-        if (limit, limit_key, limit_units) != (None, None, None):
+            raise Invalid("step and model_call decorate a function", metadata={"field": "function"})
+        policy = retry
+        if limit != (None, None, None):
             from tallystick.runs.limits.step_limit import StepLimit
 
-            retry = replace(retry, limit=StepLimit(cast("Limit", limit), limit_key, limit_units))
-        return _wrap(
-            step_function(
-                target, name=name, once_per=once_per, attempts=attempts, retry=retry, identified_by=identified_by
-            )
+            policy = replace(retry, limit=StepLimit(*limit))
+        found = step_function(
+            target, name=name, once_per=once_per, attempts=attempts, retry=policy, identified_by=identified_by
         )
+        return _wrap(replace(found, asks_model=True) if asks_model else found)
 
     return decorate if function is None else decorate(function)
 

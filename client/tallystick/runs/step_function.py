@@ -24,7 +24,7 @@ from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
-from tallystick.runs.identity import ONCE_PER, STEP_LABELS, check_label, function_name, once_name, stored_label
+from tallystick.runs.identity import STEP_LABELS, check_label, function_name, once_name, stored_label
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.losses import first_loss
@@ -65,7 +65,8 @@ class StepFunction:
         is_budgeted: it is a model call of such a loop, and a budget has to learn of it even if its worker dies.
         loop_input: for a call of such a loop, the digest of that loop's prompt and context.
         tool_input: as in `Call`.
-        turn_input: for a loop's first call, `LoopInput.to_store`, with the digest of its whole input.
+        further_arguments: short digests of what else a stored call must have had, such as the input of a turn.
+        asks_model: it was decorated with `model_call`.
         only_asks: it asks a question for a framework, and runs no code of the program.
         may_clean_up: False for an adapter's own call, such as that of a model, which has no cleanup of the program.
         on_admitted: is called once neither a hold nor a cancel has stopped the call.
@@ -86,7 +87,8 @@ class StepFunction:
     is_budgeted: bool = field(default=False, kw_only=True)
     loop_input: str = field(default="", kw_only=True)
     tool_input: str = field(default="", kw_only=True)
-    turn_input: str = field(default="", kw_only=True)
+    further_arguments: Mapping[str, str] = field(default_factory=dict, compare=False, kw_only=True)
+    asks_model: bool = field(default=False, kw_only=True)
     only_asks: bool = field(default=False, kw_only=True)
     may_clean_up: bool = field(default=True, kw_only=True)
     on_admitted: Callable[[], None] | None = field(default=None, compare=False, kw_only=True)
@@ -98,8 +100,6 @@ class StepFunction:
 
     def __post_init__(self) -> None:
         STEP_LABELS.add(stored_label(self.label))
-        if self.once_per:
-            ONCE_PER[self.label] = self.once_per
         if self.takes_key or self.once_per or (self.takes_state and self.identified_by is None):
             EFFECTS[stored_label(self.label)] = self.identified_by
 
@@ -301,6 +301,7 @@ class StepCall:
     def run_plain(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
         """Call a plain function and return its result as JSON."""
         bound = self.bound(filled)
+        scope.runs()
         with scope.entered(), self._watching_changes(), Unfreezing():
             with EndingForks() if scope.run.workflow else nullcontext():
                 result = self.step.body(*bound.args, **bound.kwargs)
@@ -326,7 +327,9 @@ class StepCall:
                 with renewed_for(timeout_s), scope.entered(), self._watching_changes(), Unfreezing():
                     with EndingForks() if scope.run.workflow else nullcontext():
                         result = self.step.body(*bound.args, **bound.kwargs)
-                        result = await result if inspect.isawaitable(result) else result
+                        if inspect.isawaitable(result):
+                            scope.runs(result)
+                            result = await result
                     return self._result(result)
         except TimeoutError as error:
             if not limit.expired():

@@ -392,6 +392,8 @@ class StepRequests:
         self.ref = ref
         self.actor = actor
         self.loaded: dict[str, bytes] = {}  # only results of completed steps, since they never change
+        self.ended_seqs: dict[str, int] | None = None
+        """During a run, where its steps have ended."""
         self.kept_state = KeptState()
         self.fence = fence
         self._last_entry: tuple[int, int] | None = None
@@ -482,6 +484,8 @@ class StepRequests:
             changes: Iterable[state_pb2.Operation]
             changes = request.operations if isinstance(request, step_pb2.CompleteStepRequest) else []
             self.kept_state.saw_entry(seq, [convert.operation(each) for each in changes])
+        if self.ended_seqs is not None and isinstance(answer, step_pb2.EndStepResponse):
+            self.ended_seqs[answer.step.name] = answer.step.ended_seq
         if seq:
             self._last_entry = (seq, sent_writes)
             observing.record_carried(*log, news)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import ASK
+from tallystick.runs.labels import is_of_program
 from tallystick.runs.lanes import Moment, here, may_swap
 from tallystick.runs.races.contestants import Contestant, contestants_in
 
@@ -29,7 +29,7 @@ class SwappableCalls:
 
     def check_replayed(self, call: Call) -> None:
         """Warn only if such a call is stored, where the first execution can't know that its order will matter."""
-        if call.caller.scope.run.replay.origins.has(call.digest) and self.add(call):
+        if call.digest in call.caller.scope.run.replay.stored.digests and self.add(call):
             warn_of_swap(call)
 
 

@@ -179,7 +179,7 @@ class RunExecutor(ThreadPoolExecutor):
         context, parent, scope = copy_context(), POOL_TASK.get(), CURRENT.get()
         cancels = ThreadCancels() if scope is None else scope.run.cancels
         task = cancels.new_task(self)
-        threads = {} if scope is None or scope.inside else scope.run.threads
+        threads = {} if scope is None else scope.threads
         context.run(POOL_TASK.set, task)
         context.run(LANE.set, lane := Lane(is_thread=True))
         if scope is not None:

@@ -191,7 +191,7 @@ class TestAgent:
         """Return the answer that was given to `run`."""
         scope = CURRENT.get() or self._scope
         value, schema = decode(encode_object(question)), as_type if response_schema is None else response_schema
-        fill = partial(scope.first_defaults, [value, id, scope.caller().made_for])
+        fill = partial(scope.first_defaults, [value, id, ""])
         return reader("an answer", as_type)(await scope.run.ask(scope, value, schema_of(schema), timeout_s, id), fill)
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
@@ -297,8 +297,8 @@ class _Memory:
     async def causes(self, seqs: Sequence[int]) -> dict[int, str]:  # noqa: ARG002 - as of `RunLog`
         return {}  # A test has no earlier execution.
 
-    async def first_begins(self, first_seq: int, last_seq: int) -> dict[str, int]:  # noqa: ARG002
-        return {}
+    def ended_seq(self, name: str) -> int:  # noqa: ARG002
+        return 0
 
     async def state(self) -> JSON:
         return decode(encode(self._state))

@@ -16,13 +16,9 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     failed_cleanups.py   waits for cancelled tasks, and warns of the errors of their cleanups
     skipped_cleanups.py  warns where a cancel or an error may have skipped a cleanup
     ending.py            lets the attempts in progress finish when the function has ended
-    progress.py          knows how far a replay has to come before its cancel
-    catch_up.py          lets all tasks of a replay come back to their waits before one of those ends
-    hold.py              holds a strict run whose replay has diverged
-    new_errors.py        notices an error of changed code that a call in `finally` would hide
+    hold.py              holds a run whose code differs from its history
     saves.py             finds a stored `save` after an upcaster has changed the state
     overwrites.py        notices when a run overwrites what it hasn't read
-    unrecorded_writes.py warns when a replay may repeat a write that 0.3.0 didn't record
     retry.py             stores with a run's error what its retry has to repeat
     uncounted_calls.py   warns when a budget or limit misses the calls of a framework's model
     restores.py          warns when a run from a backup reaches a new effect

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program, is_write
+from tallystick.runs.labels import is_of_program, is_write
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
-from tallystick.runs.retries.dropped_effects import Effects
+from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK, AwaitedThread
 from tallystick.workflows.cancellation import THREAD_STEPS_S, Cancellation, is_cancel
 from tallystick.workflows.suspension import Suspension
@@ -25,7 +25,7 @@ _LOOK_AGAIN_S: Final = 0.05
 class _Tool(NamedTuple):
     """A tool or a graph's task that was cut off. `step` is the name of the step that has started its threads."""
 
-    effects: Effects
+    scope: Scope
     label: str
     step: str
 
@@ -84,10 +84,10 @@ class AbandonedThreads:
         if is_cancel(error) and self._cancellation.open_job(call.name) and is_of_program(call.caller.scope, call.label):
             self._cancelled.add(call)
 
-    def add_tool(self, effects: Effects, label: str, step: str) -> None:
+    def add_tool(self, scope: Scope, label: str, step: str) -> None:
         """Record that a tool was cut off. It is waited for only once it has begun an effect, so that deadlines hold."""
         if self._cancellation.open_job(step):
-            self._tools.add(_Tool(effects, label, step))
+            self._tools.add(_Tool(scope, label, step))
 
     async def wait_before(self, call: Call) -> None:
         """Let a cleanup wait for the abandoned steps, and any other effect for those that are effects too."""
@@ -130,7 +130,7 @@ class AbandonedThreads:
         is_own = is_of_program(scope, call.label) or is_write(call.label)  # The adapter has to save the cut turn.
         if not (is_own and (is_cleanup or scope.run.replay.is_effect(call))):
             return None
-        return next((each for each in self._tools if each.effects.has_any), None)
+        return next((each for each in self._tools if each.scope.has_effect), None)
 
 
 def _is_abandoned(call: Call) -> bool:

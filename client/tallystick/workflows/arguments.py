@@ -21,7 +21,7 @@ from tallystick._model.conversion import check_no_masked_secret, sent_json, to_j
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
-from tallystick.runs.changes.former_calls import Values, former_runs, has_classes
+from tallystick.runs.former_calls import Values, former_runs, has_classes
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.lookalikes import marks_of
 from tallystick.runs.shapes import class_names

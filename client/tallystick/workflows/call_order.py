@@ -11,7 +11,7 @@ from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.identity import ASK, EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP
+from tallystick.runs.identity import ASK, EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP, call_name
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.races.contestants import contestants_in, contestants_of
 from tallystick.runs.races.first import FIRST
@@ -106,11 +106,11 @@ class CallOrder:
 
 
 def _may_refuse(call: Call) -> bool:
-    """A strict run refuses a new question or effect, unless that may be a cleanup."""
+    """A new question or effect is refused, unless that may be a cleanup."""
     scope, replay = call.caller.scope, call.caller.scope.run.replay
-    is_new = not replay.origins.has_count(call.digest, scope.counts.lowest_free(call.digest))
+    name = call_name(replay.run_name, call.label, call.digest, scope.counts.lowest_free(call.digest))
     matters = call.label == ASK or replay.is_effect(call)
-    return replay.divergence.is_strict and matters and is_new and call.caller.handling is None
+    return matters and call.caller.handling is None and not replay.stored.find(name)
 
 
 def _refusal_key(call: Call) -> str:

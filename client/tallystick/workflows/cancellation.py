@@ -5,6 +5,8 @@ the lines at which its tasks waited outside calls. It also notes which of those 
 continued, as a step does that catches it. A later execution holds back those calls and all later ones, whatever is
 stored for them, until the code is at that place again. It then cancels the code in the same way.
 
+A first cancel waits until the code has repeated the run's history, so that it can't skip a `try` block.
+
 Threads can't be interrupted, so each gets the cancel in one of its calls. `ThreadCancels` says which threads do.
 """
 
@@ -16,24 +18,21 @@ import math
 from collections import Counter
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import TallystickError
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, EDIT_CONTEXT
 from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.retries.failures import cancels_of_task
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask, end_of
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code, suspended
-from tallystick.workflows.progress import Progress
 from tallystick.workflows.suspension import Suspension
-from tallystick.workflows.values import Cancelled
+from tallystick.workflows.values import Cancelled, Suspended
 
 THREAD_STEPS_S: Final = 600.0
 """How long the cleanup after a cancel, and the end of any run, wait for a step that still works on a thread."""
@@ -50,23 +49,9 @@ WRITES: Final = frozenset({
 _QUIET_S: Final = 2.0
 """A replay that makes no call gets the cancel after this long, if nothing suggests that it will make one."""
 _LOOK_AGAIN_S: Final = 0.1
-_PLACE, _ENDED, _CONTINUED, _OWN, _LEFT = "place", "ended", "continued", "own", "left"
+_PLACE, _ENDED, _CONTINUED, _OWN = "place", "ended", "continued", "own"
 
 logger = logging.getLogger(__name__)
-
-
-class EarlyCancels(Protocol):
-    """What happens if a cancel would stop a replay too early. `cancelled_replay.py` implements it."""
-
-    @property
-    def may_hold(self) -> bool:
-        """Whether the run can be held before its cancel."""
-
-    async def hold(self, call: Call) -> None:
-        """Hold the run at a call."""
-
-    def warn_if_early(self) -> None:
-        """Give the run a warning if the cancel that is being delivered comes too early."""
 
 
 class Cancellation:
@@ -74,13 +59,15 @@ class Cancellation:
 
     Args:
         scope: that of the workflow's own code.
+
+    Attributes:
+        open: by their keys, the calls in progress outside steps.
     """
 
     def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
         self.is_wanted = bool(stored.cancel)
-        self.is_delivered = self.has_missed_place = False
-        self.progress: Final = Progress(scope, stored.retries)
-        self.early: EarlyCancels | None = None
+        self.is_delivered = False
+        self.open: Final[dict[str, Call]] = {}
         self._making: dict[str, Call] = {}
         """The calls in progress outside steps that had no stored outcome, and are being made."""
         self.own_errors: Final[dict[str, BaseException]] = {}
@@ -88,10 +75,9 @@ class Cancellation:
         self._is_replaying = stored.has_run_before
         """The code has made no new call yet, so it may have kept results before it."""
         self._stored, self._scope, self._code, self._suspension = stored, scope, code, suspension
-        self._notes = scope.run.replay.notes
+        self._notes, self._journal = scope.run.replay.notes, scope.run.replay.journal
         self._loop = asyncio.get_running_loop()
         self._earlier: Note | None = None
-        self._last_kept = ""
         self._outermost: dict[str, str] = {}
         """For the name of each call in progress, the key of the call outside steps that it belongs to."""
         self._tasks: dict[str, PoolTask | None] = {}
@@ -124,9 +110,9 @@ class Cancellation:
         self._news: asyncio.Future[None] | None = None
         self._delivering: asyncio.Task[None] | None = None
 
-    def start(self, last_kept: str) -> None:
-        """Call this when the code has started. `last_kept` is the name of its newest kept result, or ""."""
-        self._last_kept, self._returned_s = last_kept, self._loop.time()
+    def start(self) -> None:
+        """Call this when the code has started."""
+        self._returned_s = self._loop.time()
         if self.is_wanted:
             counts = range(self._retries, -1, -1)
             noted = (each for each in counts if self._notes.get(CANCELLED, digest_of([_PLACE, "", each])))
@@ -173,34 +159,20 @@ class Cancellation:
                 "cancel at its next call, so use agent.sleep for timers, and put slow work into steps"
             )
 
-    def in_place_of_result(self) -> Cancelled:
-        """Return the cancel for a run whose function has returned a result that must not reach its parent."""
-        self.is_delivered = True
-        self._notes.warn(
-            f"a run of workflow {self._stored.workflow} was cancelled or timed out after its function had returned a "
-            "result that a changed step had put in doubt, so no cleanup has run. Check the effects that it has made"
-        )
-        return Cancelled()
-
     # The calls of the code
 
     def call_begins(self, call: Call) -> None:
         """Record a call that has got its key."""
-        self.progress.call_begins(call)
         inside = call.caller.scope.inside
         self._outermost[call.name] = self._outermost.get(inside, call.key)
         if self._code.is_blocking or call.caller.is_thread:
             self._tasks[call.name] = POOL_TASK.get()
         if not inside:
-            self._open[call.key] = cancels_of_task()
-        if call.name == self._last_kept:
-            self._last_kept = ""
+            self.open[call.key], self._open[call.key] = call, cancels_of_task()
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
-        self.progress.call_ends(call, error)
-        if isinstance(error, asyncio.CancelledError) and not self.is_wanted:
-            self.progress.code_cancels(call)
+        self.open.pop(call.key, None)
         self._making.pop(call.key, None)
         self._called_writes.discard(call.key)
         self._outermost.pop(call.name, None)
@@ -214,40 +186,61 @@ class Cancellation:
             self._returned, self._returned_s = self._returned + 1, self._loop.time()
             self._tell_news()
 
-    async def admit(self, call: Call) -> None:
-        """Raise the cancel in a call, unless the code got its stored outcome before the cancel or in spite of it."""
+    def stored_seq(self, call: Call) -> int:
+        """Return where an earlier execution has stored a cancel that the code has yet to get again, or 0."""
         if self._stored.has_run_before and (own := self._notes.get(CANCELLED, _own_key(call))):
+            return own.seq
+        is_ahead = self._earlier is not None and (self._code.is_blocking or not self.is_delivered)
+        may_get_it = is_ahead and (not call.has_outcome or self.came_before(call))
+        return self._earlier.seq if self._earlier and may_get_it else 0
+
+    async def replay(self, call: Call) -> None:
+        """Raise the cancel in a call, unless the code got its stored outcome before the cancel or in spite of it."""
+        if own := self._notes.get(CANCELLED, _own_key(call)):
             await self._scope.order.wait(own.seq)
             raise self._raised_by(call, asyncio.CancelledError(), own)
-        await self._admit_blocking_write(call)
-        if not call.has_outcome or self.came_before(call):
-            may_have_cleanup = self.is_wanted and self._was_interrupted(call)
-            try:
-                await self.hold(call)
-            except asyncio.CancelledError, Cancelled:
-                if may_have_cleanup and self.is_delivered:
-                    warn_of_skipped_cleanup(call, f"run {self._stored.id}")
-                if not (call.has_outcome and self._has_continued(call)):
-                    raise
-        if not call.has_outcome:
-            self._is_replaying = False
-            if not call.caller.scope.inside:
-                self._making[call.key] = call
-            if self.is_delivered and not call.caller.scope.inside:
-                await self.wait_for_threads(is_cleanup=True)
-            if call.caller.is_thread:
-                self._at_work[call] = not self.is_delivered
+        await self._raise_if_due(call)
 
-    async def _admit_blocking_write(self, call: Call) -> None:
-        """Do the same as `_finish_writes` for the replay of blocking code."""
-        if self._code.is_blocking and self._is_replaying and self.may_first_reach(call) and _is_write(call):
-            await self.progress.load()
-            if not (call.has_outcome or self.progress.unasked_call()):
-                self._called_writes.add(call.key)
+    async def admit(self, call: Call) -> None:
+        """Take a call that has had its turn and is to be made, and raise the cancel if that is due."""
+        is_first = self.is_pending and self._earlier is None
+        if is_first and self._code.is_blocking and self._is_replaying and _is_write(call) and not self._is_early():
+            self._called_writes.add(call.key)  # as in `_finish_writes`
+        await self._raise_if_due(call)
+        self._is_replaying &= self._journal.is_behind(self._scope)
+        if not call.caller.scope.inside:
+            self._making[call.key] = call
+        if self.is_delivered and not call.caller.scope.inside:
+            await self.wait_for_threads(is_cleanup=True)
+        if call.caller.is_thread:
+            self._at_work[call] = not self.is_delivered
+
+    async def _raise_if_due(self, call: Call) -> None:
+        may_have_cleanup = self.is_wanted and self._was_interrupted(call)
+        try:
+            await self.hold(call)
+        except asyncio.CancelledError, Cancelled:
+            if may_have_cleanup and self.is_delivered:
+                warn_of_skipped_cleanup(call, f"run {self._stored.id}")
+            if not (call.has_outcome and self._has_continued(call)):
+                raise
+
+    def _is_early(self) -> bool:
+        """Return whether the code has yet to repeat a call that came before the cancel. Any thread may ask."""
+        return not self.is_delivered and self._journal.is_behind(self._scope, self._place_seq)
+
+    @property
+    def _place_seq(self) -> float:
+        return math.inf if self._earlier is None else self._earlier.seq
+
+    def is_cut(self, call: Call) -> bool:
+        """Return whether the code has caused the `CancelledError` of a call, and neither the run's cancel nor a step."""
+        is_reached = self._outermost.get(call.name, call.key) in self._reached
+        return not (is_reached or self._notes.get(CANCELLED, _own_key(call)))
 
     def _was_interrupted(self, call: Call) -> bool:
         """Return whether an earlier execution may have ended within the code of a step or a plain child."""
-        if call.has_outcome or call.attempts or self._note(_ENDED, call.key) or self._note(_LEFT, call.key):
+        if call.has_outcome or call.attempts or self._note(_ENDED, call.key) or self._journal.is_cut(call.name):
             return False
         if call.label.startswith(CHILD):
             return self._is_replaying  # 0.3.0 didn't store that a child begins.
@@ -337,35 +330,10 @@ class Cancellation:
         """Whether the code may not have come as far as an earlier execution."""
         return self._is_replaying
 
-    def may_first_reach(self, call: Call) -> bool:
-        """Return whether no execution has got the cancel yet, and none has got past this call without an outcome."""
-        return self.is_pending and not (self._earlier or self._was_passed(call))
-
     @property
     def has_begun_cleanup(self) -> bool:
         """Whether an earlier execution has got the cancel."""
         return self._earlier is not None
-
-    @property
-    def cleanup_seq(self) -> float:
-        """The seq after which the stored calls belong to the cleanup that this execution has replayed, or infinity."""
-        return self._earlier.seq if self._earlier and not self.has_missed_place else math.inf
-
-    def is_before_earlier_place(self, call: Call) -> bool:
-        """Return whether a new call would get the cancel in place of those that got it in an earlier execution."""
-        if not (self._earlier and self.is_pending) or self._to_reach <= self._held.keys() or self._is_stopped:
-            return False
-        if call.key in self._to_reach or self._was_passed(call) or self._was_reached(call.key):
-            return False
-        if self._code.is_blocking and not self._is_due_in(POOL_TASK.get()):
-            return False
-        calls = self._scope.run.replay.stored.with_label(call.label)
-        was_cut = any(each.step and not each.step.is_completed and each.is_unasked(self._scope) for each in calls)
-        # Otherwise this is the step that the cancel has interrupted, with other arguments.
-        return not was_cut or self._returned < self._earlier.value["returned"]
-
-    def _was_passed(self, call: Call) -> bool:
-        return bool(self._note(_LEFT, call.key) or self._notes.get(CANCELLED, _own_key(call)))
 
     def came_before(self, call: Call) -> bool:
         """Return whether an earlier execution got the cancel before the stored outcome of this call."""
@@ -379,7 +347,7 @@ class Cancellation:
         """Raise the cancel in a call that has no outcome yet, if it is due. Return if it belongs to other calls."""
         if call.key in self._called_writes:
             return
-        if self.is_pending and not self._code.is_blocking:
+        if self.is_pending and not (self._code.is_blocking or self._is_early()):
             self._held[call.key] = self._loop.create_future()
             try:
                 self._tell_news()
@@ -393,8 +361,6 @@ class Cancellation:
                 del self._held[call.key]
             if self._suspension.over.done():
                 raise suspended()
-        elif self.early and self.is_pending and self._earlier is None:
-            self.early.warn_if_early()
         if self._code.is_blocking or not call.has_outcome:
             self.raise_in_thread(call.name)
 
@@ -412,17 +378,9 @@ class Cancellation:
             self._add_note(_CONTINUED, call.key)
 
     def note_cancel(self, call: Call) -> None:
-        """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count.
-
-        Also remember one that the function has left under a time limit, since a later cancel belongs behind that call.
-        """
-        if call.key not in self._open:
-            return
-        is_left = self._code.main is asyncio.current_task() and cancels_of_task() > self._open[call.key]
-        if self.is_delivered:
+        """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count."""
+        if call.key in self._open and self.is_delivered:
             self._add_note(_ENDED, call.key)
-        elif is_left and not self._suspension.over.done():
-            self._add_note(_LEFT, call.key)
 
     def note_if_own(self, call: Call, error: BaseException) -> None:
         """Remember a `CancelledError` of a step that nobody has cancelled. A replay must not put the cancel there."""
@@ -471,6 +429,8 @@ class Cancellation:
             return self.is_delivered and self._threads.is_due(task)
         # If an earlier execution got it in a call that has not come yet, another thread may still make that call.
         is_first = self.is_pending and (self._earlier is None or len(self._scope.run.threads) <= 1)
+        if self._is_early():
+            return False
         return is_first or (self.is_wanted and self._threads.is_due(task))
 
     def _take_in_threads(self, tasks: dict[str, PoolTask | None]) -> None:
@@ -488,17 +448,11 @@ class Cancellation:
 
     async def _deliver_when_due(self) -> None:
         """Results that the code has not seen yet come first, and later ones wait behind the cancel."""
+        try:
+            await self._journal.reach(self._scope, self._place_seq)
+        except Suspended:
+            return
         is_same_place = await self._until_due()
-        early = self.early if self.early and self.early.may_hold else None
-        if self._earlier is None and (self._is_replaying or early):
-            # The stored calls are read only now, when few of them are left.
-            with suppress(TallystickError), self._suspension.reaching_store():
-                await self.progress.load()
-            self._is_replaying |= self.progress.unasked_effect() is not None
-            if self._is_replaying:
-                await self._until_due()
-            if early and self._is_held_at_slow_step():
-                await early.hold(next(iter(self._making.values())))
         written = await self._finish_writes() if self._earlier is None else set()
         self._deliver(is_same_place=is_same_place)
         held = dict(self._held)
@@ -512,8 +466,7 @@ class Cancellation:
     async def _finish_writes(self) -> set[str]:
         """Let the open writes be stored, and return their keys. In a replay, a lost worker may have called them."""
         is_unbegun = self._stored.cancel and not self._stored.has_run_before
-        # A write in front of a stored call has been added by a deploy.
-        calls = self._making if is_unbegun or self.progress.unasked_call() else self.progress.open
+        calls = self._making if is_unbegun else self.open
         keys = {key for key, call in calls.items() if _is_write(call)}
         self._called_writes.update(keys)
         for key in keys & self._held.keys():
@@ -523,11 +476,6 @@ class Cancellation:
             self._news = self._loop.create_future()
             await self._news
         return keys
-
-    def _is_held_at_slow_step(self) -> bool:
-        """Return whether the run is held instead of getting the cancel in a new call that is still in progress."""
-        may_hold = self._earlier is None and self.early is not None and self.early.may_hold
-        return bool(may_hold and self._making and self.progress.unasked_effect())
 
     async def _until_due(self) -> bool:
         """Wait until the cancel is due, and return whether the code is where an earlier execution got it."""
@@ -544,8 +492,6 @@ class Cancellation:
 
     def _deliver(self, *, is_same_place: bool) -> None:
         if self._earlier is None:
-            if self.early:
-                self.early.warn_if_early()
             self._note_place(list(self._open))
             self._suspension.expect_cancel()  # Only the first time, or a shielded wait could wake the run for ever.
         elif not (is_same_place or self._is_stopped or (self._to_reach and self._to_reach <= self._held.keys())):
@@ -568,45 +514,19 @@ class Cancellation:
 
     def _is_due_elsewhere(self) -> bool:
         """Return whether to wait no longer for kept results, or for the place of an earlier execution."""
-        if not self._is_replaying or (self._making and not self.progress.unasked_effect()):
-            return True
         code, quiet_s = self._code, self._loop.time() - self._returned_s
-        will_leave = self._last_kept and any(self._note(_LEFT, key) for key in self._held)
-        if quiet_s >= SLOW_REPLAY_S:
-            if (will_leave or (self._last_kept and not self._held)) and not self._is_held_at_slow_step():
-                self._warn_of_other_place()
+        if not self._is_replaying or quiet_s >= SLOW_REPLAY_S:
             return True
-        if will_leave or self._suspension.calls > len(self._held):
+        if self._suspension.calls > len(self._held):
             return False
-        is_expected = self._earlier is not None or (self._last_kept and not code.is_main_in_call)
-        if (is_expected and code.may_continue()) or self._is_on_its_way():
+        if self._earlier is None:  # A run that has never lost a worker has given up its last one in a call.
+            is_on_its_way = not (self._held or self._stored.recoveries)
+        else:
+            may_come = (not self._held or code.has_hidden_tasks) and self._held.keys() < self._to_reach
+            is_on_its_way = code.may_continue() or (may_come and not self._is_stopped)
+        if is_on_its_way:
             return False
         return bool(self._held) or self._is_stopped or (quiet_s >= _QUIET_S and not code.survey().has_timer())
-
-    def _is_on_its_way(self) -> bool:
-        """Return whether the stored facts say that the code will make another call."""
-        progress = self.progress
-        if self._earlier is not None:
-            may_come = not self._held or self._code.has_hidden_tasks
-            return may_come and self._held.keys() < self._to_reach and not self._is_stopped
-        if not self._held:  # A run that has never lost a worker has given up its last one in a call.
-            return bool(progress.lacks_wait() or progress.unasked_call() or not self._stored.recoveries)
-        # The steps of a background task, such as a heartbeat, could take as long again as they did at first.
-        unasked = progress.unasked_effect() if self._code.is_main_in_call else progress.unasked_call()
-        if unasked and not (progress.unasked_effect() or progress.lacks_wait()) and self._was_replaced(unasked):
-            return self._code.may_continue()  # A framework's tasks won't come back to a step whose arguments changed.
-        return bool(unasked or progress.lacks_wait()) and self.may_continue()
-
-    def _was_replaced(self, stored: StoredCall) -> bool:
-        """Return whether the code has got a later outcome of the same function."""
-        replay = self._scope.run.replay
-        return not stored.origin.outer and replay.newest_outcomes.has_later_call(stored)
-
-    def may_continue(self) -> bool:
-        """Return whether a task may be on its way to a call. Those of a framework count unless a call is new."""
-        stored, progress = self._scope.run.replay.stored, self.progress
-        are_known = (stored.get(each.name) or each.label in progress.waits for each in progress.open.values())
-        return self._code.may_continue() or (self._code.has_hidden_tasks and all(are_known))
 
     @property
     def _is_stopped(self) -> bool:
@@ -626,6 +546,7 @@ class Cancellation:
     def _note_place(self, keys: list[str]) -> None:
         if self._note(_PLACE) is not None:
             return
+        self._journal.note_open(self.open.values())
         position = self._code.position if self._code.survey().is_main_at_work() else ""
         self._add_note(_PLACE, open=keys, returned=self._returned, position=position, places=self._code.places())
 
@@ -641,7 +562,6 @@ class Cancellation:
         return digest_of([what, key, self._retries])
 
     def _warn_of_other_place(self) -> None:
-        self.has_missed_place = True
         self._notes.warn(
             f"a cancelled run of workflow {self._stored.workflow} was executed again and did not come back to the "
             "place where it had been, so check whether a part of its cleanup was skipped. Either its code has changed, "

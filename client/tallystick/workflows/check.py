@@ -1,10 +1,8 @@
 """`Client.check_runs`: replay the open runs with new code, before that code is deployed.
 
-A check is an execution without a lease, in which a call that has no stored outcome never returns. Once the code can get
-no further, it is unwound as for a suspension, so its `finally` blocks make no call either.
-
-Every stored call that the replay hasn't reached, and that is or may be an effect, is reported: as one that may be
-repeated, or else as unchecked.
+A check is an execution without a lease, in which a call that has no stored outcome never returns. The journal decides
+about it as it does for a worker. Once the code can get no further, it is unwound as for a suspension, so its `finally`
+blocks make no call either.
 """
 
 from __future__ import annotations
@@ -15,31 +13,24 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn, cast
 
-from tallystick._model.digests import digest_of
+from tallystick._model.divergence import Divergence
 from tallystick._model.json import decode
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Denied, Invalid, NotFound, Reason
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import APPROVAL, is_adapters_marker, is_of_program, is_unmarked_effect
-from tallystick.runs.changes.lost_questions import Asked, asked_questions
-from tallystick.runs.changes.outdated_decisions import SKIPS_ANSWER
-from tallystick.runs.identity import ASK, CHILD, LIMIT, NAMED_STEP, STEP, WAITS
-from tallystick.runs.limits.limit_block import AROUND, entry_digest
-from tallystick.runs.limits.permits import Permit
+from tallystick.runs.divergence import Difference
+from tallystick.runs.identity import CHILD, LIMIT, ONCE
 from tallystick.runs.log import AgentLog, StoredStep
-from tallystick.runs.notes import ASKED, BEGUN
-from tallystick.runs.scope import outside_runs
-from tallystick.runs.step_function import EFFECTS
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.rest import UNSEEN_S
+from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.threads import watching_threads
+from tallystick.runs.tracebacks import described
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.cancelled_replay import DryCancelledReplay
 from tallystick.workflows.code import suspended
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Blocking, Execution
-from tallystick.workflows.new_errors import NewErrors, described
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES, RunCheck, RunStatus
@@ -135,39 +126,24 @@ class _NoLease:
 
 
 class _DryControl(WorkflowControl):
-    """Stops each call that has no stored outcome. Once `enters_blocks` is done, `Agent.limit` needs none."""
+    """Stops each call that has no stored outcome. `Agent.limit` needs none."""
 
-    def __init__(self, errors: NewErrors, *parts: Any) -> None:
+    def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
-        self.errors: Final = errors
         self.stopped: Final[list[Call]] = []
-        self.enters_blocks: Final[asyncio.Future[None]] = asyncio.get_running_loop().create_future()
-        self._taken: set[Permit] = set()
-        """The permits of the stored blocks in which the code makes a new call."""
-
-    def _is_shut_out(self, call: Call) -> bool:
-        """Return whether new calls have all permits for a block, so that they are made before its stored ones."""
-        holders = [each for each in self._taken if not each.is_over and entry_digest(each, "") == call.digest]
-        return any(len(holders) >= each.limit.concurrency for each in holders if each.limit.concurrency)
 
     async def admit(self, call: Call) -> None:
-        if not self._cancellation.is_wanted or self._cancellation.may_first_reach(call):
-            self.errors.at(call)
         await super().admit(call)
-        if not call.has_outcome:
+        if call.label == LIMIT and not call.has_outcome:
+            call.found = StoredStep(is_completed=True)
+        elif not call.has_outcome:
             self.stopped.append(call)
-            if not (self.enters_blocks.done() or call.caller.scope.run.replay.stored.get(call.name)):
-                self._taken.update(AROUND.get())
-            ends = [self._suspension.over, *([self.enters_blocks] if call.label == LIMIT else [])]
             try:
-                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-                if self._is_shut_out(call):
-                    await asyncio.wait([self._suspension.over])
+                await asyncio.wait([self._suspension.over])
             finally:
-                if not self._suspension.over.done():  # It has lost a race, or enters its block.
+                if not self._suspension.over.done():  # It has lost a race.
                     self.stopped.remove(call)
             await self._suspension.check_not_over()
-            call.found = StoredStep(is_completed=True)
 
 
 class _DryExecution(Execution):
@@ -179,11 +155,9 @@ class _DryExecution(Execution):
         log, writer = checker.open_log(store, run.agent), OutputWriter(store)
         super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None, is_strict=checker.strict)
         parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
-        errors = NewErrors(self._scope, self.cancellation.progress)
-        self._replay.control = self._dry = _DryControl(errors, run, store, *parts)
-        self._replay.divergence.decide = self._note_hold
-        self._cancelled_replay = self._dry_cancel = DryCancelledReplay(self._scope, self.cancellation, self._hold)
-        self._why_held = ""
+        self._replay.control = self._dry = _DryControl(run, store, *parts)
+        self._replay.journal.hold = self._note_hold
+        self._divergence: Divergence | None = None
         self._limit_s, self._has_tried_write = checker.limit_s, False
         self._with_dollars = {each.name for each in checker.workflows if "dollars" in _figures(each.budget_text)}
         awaits = (
@@ -209,51 +183,30 @@ class _DryExecution(Execution):
         with self._scope.entered():
             code = self._code.start(function)
         try:
-            self.cancellation.start(self._last_kept)
+            self.cancellation.start()
             problem = await self._until_stopped(code)
         finally:
             self.cancellation.close()
             self.suspension.mark_over(unwinds=True)
             await asyncio.wait([code], timeout=_UNWIND_S)
             code.cancel()
-        problem = self._why_held or problem or await self._hidden_error(code) or self._dry_cancel.problem()
+        if found := self._divergence:
+            result = replace(result, new_call=found.new_call, may_repeat=(*filter(None, [found.stored_call]),))
+            return replace(result, problem=f"it would be held. {found.message}", divergence=found)
         problem = problem or self._replay.class_problem or await self._missing_price()
-        effects = await self._unasked_effects()
-        at_risk = dict.fromkeys([*filter(self._may_repeat, effects), *await self._replaced_effects()])
-        others = [each for each in effects if each not in at_risk and not self._is_left_by_retry(each)]
-        others += [*await self._unreached_effects(), *self._unreached_questions(), *self._interrupted_tasks()]
-        others = others or self._waiting_tools()
-        repeated = tuple(each.short_name for each in at_risk)
-        unchecked = tuple(dict.fromkeys(each.short_name for each in others))
-        has_turn_ahead = await self._has_turn_ahead()
-        new_call = await self._new_call(or_wait=bool(repeated) or has_turn_ahead)
-        new_call = new_call or (ASK if self._replaces_question() else "")
-        if new_call and has_turn_ahead and not (problem or repeated):
-            problem = "a new call comes before a stored turn of an agent, which may get another input"
-        if not (problem or repeated) and await self._replaces_step_before_question():
-            problem = "a changed step comes before its question, whose answer may be about the earlier result"
-        if not (problem or repeated) and await self._skips_declined_question():
-            problem = f"it continues {SKIPS_ANSWER}"
-        if not (problem or repeated) and self._acts_before_open_question():
-            problem = "it makes a new effect without having come to its open question, which may yet get a no"
-        if not problem and (made := await self._replay.outdated.made_with_newer_results(self._scope)):
-            problem = f"a step gets its earlier result back, although {made[0].label} was called with the newer one"
-        if not problem and self._replay.outdated.has_changed_turn:
-            problem = "a limit, guardrail, validator or output type no longer ends one of its turns as it did before"
-        if not problem and self._was_waiting and (label := self._dry.unrecorded_writes.suspect):
-            problem = f"it may repeat a call of {label}, since a worker of 0.3.0 made such calls without storing them"
-        if problem and is_adapters_marker(new_call):
-            new_call = ""
-        return replace(result, new_call=new_call, may_repeat=repeated, problem=problem, unchecked=unchecked)
+        return replace(result, problem=problem, unchecked=self._unchecked())
 
-    async def _note_hold(self, call: Call, _passed: Sequence[StoredCall], problem: str) -> None:
-        if not self._replay.divergence.is_strict or self.cancellation.is_delivered:
-            return
-        if self.cancellation.is_wanted:
-            await self._dry_cancel.hold(call)
-            self._why_held = self._dry_cancel.problem()  # Unlike a worker, the check continues and may meet an error.
-        else:
-            self._why_held = f"it would be held, because in its replay {problem}"
+    async def _note_hold(self, scope: Scope, difference: Difference) -> NoReturn:
+        self._divergence = self._divergence or difference.divergence
+        raise await self.suspension.hold(scope)
+
+    def _unchecked(self) -> tuple[str, ...]:
+        """Return the calls at which the check has stopped, and behind which a worker has more history to repeat."""
+        stored, is_behind = self._replay.stored, self._replay.journal.is_behind(self._scope)
+        calls = [
+            each for each in self._dry.stopped if is_behind or stored.made_in([each.name]) or _has_own_history(each)
+        ]
+        return tuple(each.name.removeprefix(ONCE).removeprefix(f"{self.run.name}:") for each in calls)
 
     async def _forget(self, names: Collection[str]) -> None:
         self._replay.notes.drop(self._replay.notes.named(names))
@@ -263,49 +216,36 @@ class _DryExecution(Execution):
         raise suspended()
 
     async def _until_stopped(self, code: asyncio.Future[object]) -> str:
-        """Wait until the code gets no further. Return what is wrong with it, or ""."""
-        now_s, stopped = self.run.loop.time, self._dry.stopped
-        asked, since_s, quiet_looks = 0, now_s(), 0
-        while quiet_looks < _QUIET_LOOKS:
-            await asyncio.wait([code], timeout=_LOOK_AGAIN_S)
-            if self.suspension.over.done():
-                return "the store did not answer during its replay"
-            if self._has_tried_write:
-                break
-            if code.done():
-                error = None if code.cancelled() else code.exception()
-                if not (isinstance(error, Exception) and (self._was_waiting or await self._unasked())):
-                    return ""
-                return f"its replay fails with {described(error, explains=True)}"
-            if asked != len(self._scope.asked):
-                asked, since_s, quiet_looks = len(self._scope.asked), now_s(), 0
-            elif now_s() - since_s >= self._limit_s:
-                return "" if stopped else f"its replay has spent more than {self._limit_s:g} s outside steps"
-            is_idle = 0 < len(stopped) == self.suspension.calls
-            quiet_looks = (
-                quiet_looks + 1 if is_idle and not (await self._unasked() and self._code.may_continue()) else 0
-            )
-            if quiet_looks == _QUIET_LOOKS and not self._dry.enters_blocks.done() and await self._unasked():
-                self._dry.enters_blocks.set_result(None)  # The stored calls may be inside a block that was added.
-                quiet_looks = 0
-        return ""
-
-    async def _hidden_error(self, code: asyncio.Future[object]) -> str:
-        """Say which error the unwound code was handling at a new call, or return ""."""
+        """Wait until the code gets no further or would be held. Return what else is wrong with it, or ""."""
+        now_s, journal, scope = self.run.loop.time, self._replay.journal, self._scope
+        asked, since_s, quiet_looks, ending = 0, now_s(), 0, None
         try:
-            stop = code.exception() if code.done() else None
-        except asyncio.CancelledError as cancel:
-            stop = cancel
-        if (error := self._dry.errors.behind(stop, explains=True)) and (
-            self._was_waiting or self._stored.cancel or await self._unasked()
-        ):
-            return f"its replay raises {error}"
+            while not (self._divergence or self._has_tried_write or quiet_looks == _QUIET_LOOKS):
+                await asyncio.wait([ending or code], timeout=_LOOK_AGAIN_S)
+                if self.suspension.over.done():
+                    return "the store did not answer during its replay"
+                error = code.exception() if code.done() and not code.cancelled() else None
+                if ending and ending.done():
+                    has_failed = isinstance(error, Exception) and self._was_waiting
+                    return f"its replay fails with {described(error)}" if error and has_failed else ""
+                if code.done() and ending is None:
+                    with outside_runs():
+                        ending = asyncio.create_task(journal.reach(scope, error=error))
+                if asked != len(scope.asked):
+                    asked, since_s = len(scope.asked), now_s()
+                elif now_s() - since_s >= self._limit_s + UNSEEN_S * 1.1 * bool(journal.cursor(scope).waiter_count):
+                    is_unknown = journal.is_behind(scope) and not self._dry.stopped
+                    return f"its replay has spent more than {self._limit_s:g} s outside steps" if is_unknown else ""
+                is_idle = 0 < len(self._dry.stopped) == self.suspension.calls
+                quiet_looks = (
+                    quiet_looks + 1 if is_idle and not (journal.is_behind(scope) and self._code.may_continue()) else 0
+                )
+        finally:
+            if ending:
+                ending.cancel()
+        if self._has_tried_write and not self._divergence and journal.is_behind(scope):
+            return "it makes a write outside steps, behind which the check can't look"
         return ""
-
-    async def _has_turn_ahead(self) -> bool:
-        """Return whether the replay has stopped before a stored turn of a framework's agent."""
-        turns = (each for each in await self._unasked() if each.origin.turn_input and not each.origin.outer)
-        return any(self._replay.has_result(each.name) and not self._is_left_by_retry(each) for each in turns)
 
     async def _missing_price(self) -> str:
         """Say if a budget that the code declares can't count the run's model calls, or return ""."""
@@ -332,139 +272,7 @@ class _DryExecution(Execution):
             return run.workflow
         return ""
 
-    async def _new_call(self, *, or_wait: bool) -> str:
-        """A run that was at work just stops at its next call. That is no change, unless it has passed over others."""
-        stored = self._replay.stored.by_name
-        new = [each.label for each in self._dry.stopped if each.found is None and each.name not in stored]
-        if self._has_tried_write and not self._why_held:  # At a hold, the write is the check's own warning.
-            new.append("a write outside steps")
-        if self._dry_cancel.begins_cleanup or not (self._was_waiting or await self._unasked()):
-            return ""
-        return next((each for each in new if each not in WAITS), new[0] if new and or_wait else "")
 
-    async def _unasked(self) -> list[StoredCall]:
-        return await self._replay.divergence.candidates.unasked(self._scope)
-
-    async def _unasked_effects(self) -> list[StoredCall]:
-        divergence, unasked, stored = self._replay.divergence, await self._unasked(), self._replay.stored
-        found = [
-            each for each in filter(self._may_be_effect, unasked) if await divergence.candidates.may_have_happened(each)
-        ]
-        inner = await stored.inside_asked_steps(
-            [each for each in found if not self._replay.reads_key(each.label)], self._scope
-        )
-        return [each for each in found if each not in inner]
-
-    async def _replaced_effects(self) -> list[StoredCall]:
-        """Return the stored calls that a worker would warn about at the calls that the replay has reached."""
-        divergence, new = self._replay.divergence, [call for call in self._new_calls() if call.effect]
-        effects, moved = filter(self._replay.is_effect, self._new_calls()), self._replay.outdated.moved_effects
-        found = [each for call in new for each in await divergence.candidates.of(call)]
-        return found + [each for call in effects for each in await moved(call)] + divergence.mixed_up
-
-    async def _unreached_effects(self) -> list[StoredCall]:
-        """Return the stored effects inside the unfinished calls, whose code a worker would execute again."""
-        stored, divergence = self._replay.stored, self._replay.divergence
-        unasked = await self._unasked()  # This also reads the origins of all calls that weren't asked for.
-        begun = [each for call in self._dry.stopped if (each := stored.get(call.name))]
-        outer = {digest_of(call.name) for call in self._dry.stopped}
-        outer.update(digest_of(task) for tasks in divergence.interrupted.values() for task in tasks)
-        unplaced = await stored.inside_steps(unasked, lambda step: step.id in outer)
-        effects = [
-            each
-            for each in (*stored.by_name.values(), *stored.lasting.values())
-            if (each in unplaced or not outer.isdisjoint(each.origin.outer_ids))
-            and self._is_effect(each)
-            and await divergence.candidates.may_have_happened(each)
-        ]
-        return effects + [each for each in begun if each.label.startswith(CHILD)]
-
-    def _waiting_tools(self) -> list[StoredCall]:
-        """Return the tools that have called a step or a subagent, and are unfinished or wait for an approval."""
-        stored = self._replay.stored
-        outer = {id_ for each in stored.by_name.values() for id_ in each.origin.outer_ids}
-        tools = [stored.get(call.name) for call in self._dry.stopped if call.label.startswith("tool/")]
-        for label in sorted({call.label for call in self._dry.stopped if call.label.startswith(APPROVAL)}):
-            tools += stored.with_label(f"tool/{label.removeprefix(APPROVAL)}")  # One that has asked runs again.
-        return [each for each in tools if each and each.id in outer]
-
-    def _interrupted_tasks(self) -> list[StoredCall]:
-        """Return the tasks of graphs in which the program's own code has raised an interrupt, and so runs again."""
-        tasks = (each for turn in self._replay.divergence.interrupted.values() for each in turn.items())
-        return [StoredCall(name, digest_of(name)) for name, is_approval in tasks if not is_approval]
-
-    def _unreached_questions(self) -> list[StoredCall]:
-        """Return the questions at which the program's own code waits inside the unfinished calls."""
-        replay, outer = self._replay, {digest_of(call.name) for call in self._dry.stopped}
-        in_tools = [note for note in replay.notes.of_kind(BEGUN) if note.value.get("asked_in") in outer]
-        in_steps = [note for each in outer for note in replay.asked_in.get(each, ())]
-        names = sorted({note.value["call"] for note in in_tools + in_steps})
-        return [StoredCall(name, digest_of(name)) for name in names if not replay.has_result(name)]
-
-    async def _replaces_step_before_question(self) -> bool:
-        """Return whether the replay has stopped at a changed step, and has yet to reach a question that was asked."""
-        changed = [each.label for each in self._new_calls() if each.step and is_of_program(self._scope, each.label)]
-        passed = [each for label in {*changed} for each in await self._replay.replaced_steps.passed(self._scope, label)]
-        asked_seq = max((note.seq for note in self._replay.notes.of_kind(ASKED)), default=0)
-        return any(each.seq < asked_seq for each in passed)
-
-    def _replaces_question(self) -> bool:
-        """Return whether the replay has stopped at a new question, and has yet to reach one that was asked."""
-        asked = {each.call for each in asked_questions(self._replay.notes)}
-        is_new = any(each.label == ASK and each.name not in asked for each in self._new_calls())
-        return is_new and bool(self._questions_ahead())
-
-    def _acts_before_open_question(self) -> bool:
-        """Return whether the replay has stopped at a new effect, and has yet to reach a question that is waited for."""
-        is_open = any(each.id in self._stored.questions for each in self._questions_ahead())
-        return is_open and self._was_waiting and any(map(self._replay.is_effect, self._new_calls()))
-
-    def _questions_ahead(self) -> list[Asked]:
-        notes = self._replay.notes
-        due = (each for each, note in asked_questions(notes).items() if not notes.follows_retried_failure(note.seq))
-        return [each for each in due if digest_of(each.outermost) not in self._scope.asked]
-
-    async def _skips_declined_question(self) -> bool:
-        outdated = self._replay.outdated
-        if effect := next(filter(self._replay.is_effect, self._new_calls()), None):
-            return bool(await outdated.declined_before(effect))
-        # Behind a new step, the code may still come to the question.
-        return self._was_waiting and not self._has_new_work() and bool(await outdated.declined_so_far(self._scope))
-
-    def _new_calls(self) -> list[Call]:
-        return [each for each in self._dry.stopped if not self._replay.stored.get(each.name)]
-
-    def _has_new_work(self) -> bool:
-        """Return whether the replay has stopped at a new call other than a wait. An open wait looks new too."""
-        return self._has_tried_write or any(each.label not in WAITS for each in self._new_calls())
-
-    def _is_effect(self, stored: StoredCall) -> bool:
-        is_marked = bool(stored.origin.effect or stored.lasting)
-        return is_marked or self._replay.reads_key(stored.label) or is_unmarked_effect(stored)
-
-    def _may_be_effect(self, stored: StoredCall) -> bool:
-        """0.3.0 didn't store what is an effect. So a step ahead of the replay counts if the code doesn't define it."""
-        is_ahead = stored.seq > self._replay.stored.asked_seq
-        is_unknown = stored.is_undefined and is_of_program(self._scope, stored.label)
-        return self._is_effect(stored) or (is_ahead and is_unknown)
-
-    def _is_left_by_retry(self, stored: StoredCall) -> bool:
-        """Return whether a call has handled an error, which unchanged code doesn't meet again after a retry."""
-        divergence = self._replay.divergence
-        return self.retries > 0 and divergence.candidates.was_in_handler(stored) and not self._has_new_work()
-
-    def _may_repeat(self, stored: StoredCall) -> bool:
-        """Return False for an unasked effect if there is reason to expect that a worker will find it."""
-        origin, label, new = stored.origin, stored.label, self._new_calls()
-        is_passed = any(each.label == label for each in new)
-        only_resumes = len(new) < len(self._dry.stopped) and not self._has_new_work()
-        if stored.lasting:  # Unlike `once_per`, the name for `agent.step` is unknown until the code gets there.
-            is_named = label == NAMED_STEP and bool(origin.outer or (origin.effect and not only_resumes))
-            return stored.is_redefined or ((is_passed or is_named) and not origin.in_handler)
-        if origin.identified_by and origin.effect != STEP:  # Its loop may have another name, key or outer step.
-            return bool(origin.outer) or not (only_resumes or self._is_left_by_retry(stored))
-        if origin.identified_by:  # The step around it, its name, that option or its values may have changed.
-            option = EFFECTS.get(label)
-            is_redefined = stored.is_undefined or option is None or digest_of([*option]) != origin.identified_by
-            return bool(origin.outer) or is_redefined or is_passed
-        return self._is_effect(stored) or self._has_new_work()
+def _has_own_history(call: Call) -> bool:
+    """Return whether a call is an unfinished plain child or graph, whose calls or checkpoints are stored elsewhere."""
+    return call.was_begun and (call.label.startswith(CHILD) or call.label == "graph.run")

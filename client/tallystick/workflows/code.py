@@ -22,7 +22,7 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import lanes
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
-from tallystick.runs.run import Run
+from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.loop_hooks import hook
 from tallystick.workflows.values import Suspended
@@ -40,12 +40,12 @@ class Code:
         stop_at: a `position` that its task doesn't leave until it is cancelled; "" for none.
     """
 
-    def __init__(self, run: Run, *, is_blocking: bool) -> None:
+    def __init__(self, scope: Scope, *, is_blocking: bool) -> None:
         self.is_blocking: Final = is_blocking
         self.future: asyncio.Future[object] | None = None
         self.main: asyncio.Task[Any] | None = None
         self.stop_at = ""
-        self._run = run
+        self._scope, self._run = scope, scope.run
         self._coroutine: object = None
         self._calls: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
         self._loop_calls: Counter[object] = Counter()
@@ -167,6 +167,7 @@ class Code:
     async def _awaited(self, function: Callable[[], Coroutine[Any, Any, object]]) -> object:
         try:
             coroutine = self._coroutine = function()
+            self._scope.runs(coroutine)
             with EndingForks():
                 return await self._stepped(coroutine)
         except SystemExit as error:  # It would end the event loop, with all other runs.
@@ -208,6 +209,7 @@ class Code:
 
     def _call(self, function: Callable[[], object], future: asyncio.Future[object]) -> None:
         self._run.threads[self] = threading.get_ident()
+        self._scope.runs()
         POOL_TASK.set(None)  # A task of another run may have started the worker.
         try:
             with EndingForks(), lanes.own_lane():

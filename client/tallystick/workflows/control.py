@@ -11,22 +11,19 @@ from tallystick._model.json import JSON
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.identity import LIMIT, WAITS
+from tallystick.runs.labels import is_of_program
 from tallystick.runs.lanes import count_call
-from tallystick.runs.notes import Note
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.retries.failed_calls import may_undo
 from tallystick.runs.retry import exit_as_error, mark_ordinary
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_calls import StoredCall
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.abandoned_threads import AbandonedThreads
 from tallystick.workflows.call_order import CallOrder
 from tallystick.workflows.cancellation import Cancellation, is_cancel
-from tallystick.workflows.catch_up import CatchUp
 from tallystick.workflows.code import Code
 from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
@@ -39,14 +36,12 @@ from tallystick.workflows.failed_cleanups import (
     is_in_loser,
 )
 from tallystick.workflows.late_spending import LateSpending
-from tallystick.workflows.new_errors import note_if_in_handler
 from tallystick.workflows.restores import Restore
 from tallystick.workflows.skipped_cleanups import SkippedCleanups
 from tallystick.workflows.step_output import StepOutput
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.uncounted_calls import counts_models, watching_calls
-from tallystick.workflows.unrecorded_writes import UnrecordedWrites
 from tallystick.workflows.values import Cancelled, Suspended
 
 RUN_CALLS: Final = 10_000
@@ -80,8 +75,7 @@ class WorkflowControl:
         self._late_cancels: dict[Call, asyncio.CancelledError] = {}
         """A step that has returned stores its result before its caller gets the cancel of its task or of a budget."""
         self.ending: Final = Ending(suspension, cancellation, has_budget=bool(stored.budgeted))
-        self._order, self._catch_up = CallOrder(code), CatchUp(cancellation, suspension)
-        self.unrecorded_writes: Final = UnrecordedWrites(has_run_before=stored.has_run_before)
+        self._order = CallOrder(code)
 
     @property
     def output(self) -> StepOutput:
@@ -112,23 +106,24 @@ class WorkflowControl:
     def call_is_identified(self, call: Call) -> None:
         self._cancellation.call_begins(call)
 
+    def cancel_seq(self, call: Call) -> int:
+        return self._cancellation.stored_seq(call)
+
+    async def replay_cancel(self, call: Call) -> None:
+        await self._cancellation.replay(call)
+
     async def admit(self, call: Call) -> None:
         if call.caller.scope.inside:
             await self._output.keep_order(call)
         self.abandoned.check(call)
-        await self._cancellation.admit(call)
         if not call.has_outcome:
+            await self._cancellation.admit(call)
             if may_undo(call) and not self._cancellation.is_delivered:
                 await self.abandoned.wait_before(call)
-            if call.label in WAITS:
-                call.caller.scope.run.replay.divergence.mix_ups.has_waited = True
-            note_if_in_handler(call)
             if self._cuts:
                 await self._cuts.withdraw_questions()
-            await self._catch_up.hold(call)
             await self.ending.hold(call)
             await self._suspension.before_making(call.caller.scope)
-            self.unrecorded_writes.call_is_made(call)
             if self._restore:
                 self._restore.call_is_made(call)
 
@@ -258,11 +253,14 @@ class WorkflowControl:
             await self._suspension.check_not_over()
             yield
 
-    async def wait_ahead(self) -> StoredCall | Note | None:
-        return await self._cancellation.progress.wait_ahead()
+    def open_calls(self, scope: Scope) -> int:
+        return scope.open_calls if scope.inside else self._suspension.calls
 
-    def may_miss_unnoted_wait(self) -> bool:
-        return not self._stored.recoveries and self._cancellation.progress.may_miss_unnoted_wait()
+    async def check_not_over(self) -> None:
+        await self._suspension.check_not_over()
+
+    def is_cut(self, call: Call) -> bool:
+        return not self._suspension.over.done() and self._cancellation.is_cut(call)
 
     def replays_cancel(self, label: str) -> bool:
         return self._cancellation.is_delivered or label in WAITS or label in self._cancellation.own_errors
@@ -276,8 +274,6 @@ class WorkflowControl:
         if kind == workflow_pb2.OUTPUT_KIND_VALUE and scope.inside:
             self._cancellation.raise_in_thread(scope.inside)
         self._output.add(scope, kind, value)
-        if kind == workflow_pb2.OUTPUT_KIND_VALUE and not scope.inside:
-            scope.run.replay.outdated.code_emits(scope.chain[0])
         is_new_cleanup = self._cancellation.is_delivered and not self._cancellation.is_replaying
         if kind == workflow_pb2.OUTPUT_KIND_USAGE and (scope.inside or is_new_cleanup):  # Replays repeat other reports.
             self.late_spending.report(scope, cast("dict[str, float]", value))

@@ -43,7 +43,7 @@ class Workflow[ResultT]:
         function: Callable[..., Any],
         name: str | None,
         max_recoveries: int,
-        strict: bool = False,
+        strict: bool = True,
         budget: Mapping[str, float] | None = None,
     ) -> None:
         self.function: Final = function
@@ -228,7 +228,7 @@ def workflow(
     *,
     name: str | None = None,
     max_recoveries: int = MAX_RECOVERIES,
-    strict: bool = False,
+    strict: bool = True,
     budget: Mapping[str, float] | None = None,
 ) -> _Decorator: ...
 
@@ -239,7 +239,7 @@ def workflow(
     *,
     name: str | None = None,
     max_recoveries: int = MAX_RECOVERIES,
-    strict: bool = False,
+    strict: bool = True,
     budget: Mapping[str, float] | None = None,
 ) -> Any:
     """Make a function a workflow, whose runs are stored so that any worker can execute and continue them.
@@ -247,7 +247,10 @@ def workflow(
     `Agent.start` stores a run, and a `Client.worker` calls the function with the agent and the stored arguments. After
     a crash or a long wait, the function runs again from the top (a replay). Its steps, its waits and its reads of its
     own agent then return what they returned before, and its writes to the agent are not repeated. Put everything else
-    that has an effect or can change, such as a call of a model, into a `tallystick.step`.
+    that has an effect or can change into a `tallystick.step`, and ask models in a `tallystick.model_call`.
+
+    A replay does nothing new until it has repeated the calls that the run has made. If changed code can't do that, the
+    run is held, and `RunInfo.detail` says which line of code would let it continue. See also `Agent.patched`.
 
     If the function fails while steps are still in an attempt, as the siblings of a failed step in `asyncio.gather` are,
     the run ends only when these attempts have stored their results and usage. The same goes for a function that
@@ -258,8 +261,8 @@ def workflow(
     continues it, so a failed run warns if that task has made an effect. `asyncio.TaskGroup` lets it clean up at once.
 
     Equal steps or questions are known only by their order. If threads call them in parallel, or tasks that also
-    wait for something other than the run's calls, a replay could swap their results, so the run gets a warning. In a
-    strict run, the later call raises `Invalid` if it is a new question or effect, unless it is handling an error.
+    wait for something other than the run's calls, a replay could swap their results. So the later call
+    raises `Invalid` if it is a new question or effect, unless it is handling an error, and otherwise gives a warning.
     In a race or in a framework's agent, only a replay warns, and no call is refused. A plain run logs that warning when
     it is continued.
 
@@ -272,16 +275,8 @@ def workflow(
     Args:
         name: The name under which runs are stored and workers find the function. The default is the function's name.
         max_recoveries: A run fails with `WorkersLost` if it loses more workers than this without completing a step.
-        strict: If true, a replay that would repeat an effect with other arguments is held until `RunHandle.resolve`,
-            and a run with an argument that doesn't fit its annotation fails, even if it has begun. By default, both
-            only get a warning. A changed call in the cleanup after a cancel, or after an error that is retried, may
-            get only a warning even then, so give the steps of a cleanup `identified_by`. A strict run is also held if
-            a changed step returns another result than the one that a person has approved, or that a child or a team
-            may have worked on while the run waited with `wait_for` or for a result. After other waits, it may only get
-            a warning. So it does if no effect follows, but a child's result counts as an effect, since its parent acts
-            on it. A strict run also only gets a warning if an adapter has asked for the approval, and the changed
-            result isn't part of the agent's prompt or context. A message doesn't count as an approval, so use `ask`
-            for those.
+        strict: Whether a run fails if one of its arguments doesn't fit its annotation, even if the run has begun.
+            Otherwise the function gets the stored JSON, and the run gets a warning.
         budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
             descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
             An open run that began without a budget gets this one when a worker that could execute it takes the run or

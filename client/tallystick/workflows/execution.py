@@ -43,17 +43,16 @@ from tallystick.runs.scope import CURRENT, WAKE_ITERATIONS, Scope
 from tallystick.runs.step_function import Unfreezing
 from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import watching_threads
+from tallystick.runs.tracebacks import stored_traceback
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.cancellation import Cancellation, is_cancel
-from tallystick.workflows.cancelled_replay import CancelledReplay
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
-from tallystick.workflows.new_errors import stored_traceback
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.overwrites import ContextReads, Overwrites, ParallelWrites
 from tallystick.workflows.restores import Restore
@@ -74,9 +73,6 @@ if TYPE_CHECKING:
 
 WAITING_S: Final = 2.0
 """How long a run may do nothing but wait before it gives up its worker."""
-
-_NOTE_STOP_S: Final = 1.0
-"""How long a stopping worker tries to note that it interrupts a run. Without the note, a deploy may hold that run."""
 
 _UNWIND_S: Final = 5.0
 """How long the code may take to end after `Suspended`, before its task is cancelled."""
@@ -167,7 +163,8 @@ class Execution:
         asking = Asking(self.agent, self._replay, runtime.unix_ms, answer, stored.token, self._people)
         submit = blocking.submit if blocking else None
         self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)
-        self._scope, self._code = Scope(self.run), Code(self.run, is_blocking=blocking is not None)
+        self._scope = Scope(self.run)
+        self._code = Code(self._scope, is_blocking=blocking is not None)
         self.suspension: Final = Suspension(
             stored, self._code, lease, self._replay.notes, WAITING_S, self._store_suspension, on_change
         )
@@ -182,16 +179,14 @@ class Execution:
         self.control: Final = WorkflowControl(
             stored, self.store, self._step_output, self._delays, *parts, self.waits.cuts, self.restore
         )
-        self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
-        stored_path = self._calls.runtime.stored_path
-        self._cancelled_replay = CancelledReplay(self._scope, self.cancellation, self._hold, stored_path)
+        self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:])
+        self._replay.stored_path = self._calls.runtime.stored_path
         self._replay.control = self.control
-        self._replay.divergence.decide, self._replay.divergence.is_busy = self._hold.decide, self._code.may_continue
+        self._replay.journal.hold, self.run.survey = self._hold.stop, self._code.survey
         if test:
             self._replay.skips_pauses = True
             self.suspension.press()
         self._retry = Retry(self._scope, stored.id, self.children, self.claims)
-        self._last_kept = ""
         self._ended_s = 0.0
         self.tool_children: Final = ToolChildren(self.store, self._replay.notes)
         self.saves: Final = Saves(self._replay)
@@ -230,23 +225,9 @@ class Execution:
 
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
-        if self.suspension.is_ending:
-            if not self.cancellation.is_delivered:
-                self.control.ending.cancel()
-            self.cancellation.request()  # Threads get it in their calls.
-            return
-        self._guard_replay()
-        if self._waits_at_added_calls():  # Only a replay that knows of the cancel checks those calls.
-            self.hand_back()
-            self.run.loop.call_later(WAITING_S, self.cancellation.request)  # A wait may end before the suspension.
-        else:
-            self.cancellation.request()
-
-    def _waits_at_added_calls(self) -> bool:
-        waits, cancellation = self.suspension.waits, self.cancellation
-        is_idle = 0 < self.suspension.calls == sum(not each.is_inside for each in waits)
-        is_behind = is_idle and not cancellation.is_wanted and cancellation.progress.is_behind()
-        return is_behind and not self._code.may_continue()
+        if self.suspension.is_ending and not self.cancellation.is_delivered:
+            self.control.ending.cancel()
+        self.cancellation.request()
 
     def hand_back(self) -> None:
         """Begin no further step, and suspend the run once those in progress have ended."""
@@ -255,12 +236,6 @@ class Execution:
     def abandon(self) -> None:
         """Stop the code. The run is recovered once its lease has ended."""
         self.suspension.abandon()
-
-    async def note_stop(self) -> None:
-        """Call this before `stop`, after which the execution can store nothing."""
-        if not (self._calls.closed or self.suspension.over.done()):
-            with suppress(TallystickError, TimeoutError):
-                await asyncio.wait_for(self.cancellation.progress.note_stop(), _NOTE_STOP_S)
 
     def stop(self) -> None:
         """Interrupt the code, because its worker stops in the orderly way."""
@@ -379,22 +354,14 @@ class Execution:
             self._replay.stored.load_lasting(calls)
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
+        if earlier or self._replay.stored.lasting:
             await self._replay.load(earlier)
             await self._hold.load()
-            self._replay.replaced_steps.drop_abandoned()
-            calls_made = (step for step in earlier if NOTE not in step.name and self._replay.stored.get(step.name))
-            kept = ((step.ended_seq, step.name) for step in calls_made if step.is_completed)
-            self._last_kept = max(kept, default=(0, ""))[1]
-        if stored.cancel:
-            self._guard_replay()
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             await self._forget(await self._retry.begin(failure, self.waits.now_unix_ms))
             await self.children.retry(failure)
-
-    def _guard_replay(self) -> None:
-        if self._stored.has_run_before:
-            self._replay.before_cancel, self.cancellation.early = self._cancelled_replay.check, self._cancelled_replay
+        self._replay.journal.cursor(self._scope)
 
     async def _forget(self, names: Collection[str]) -> None:
         await self._replay.notes.forget(self._replay.notes.named(names))
@@ -409,8 +376,6 @@ class Execution:
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             if self._stored.has_run_before:
                 self.cancellation.warn_if_outrun()
-                await self._replay.divergence.warn_of_unasked(scope)
-                await self._replay.outdated.check_end(scope, has_result=result is not None)
             await scope.run.asking.warn_of_late_answers()
             if test := UNDER_TEST.get():
                 test.results[self.agent[1], self.id] = result
@@ -425,12 +390,7 @@ class Execution:
             self.suspension.raise_if_lost(error)
             if self.cancellation.is_delivered and is_cancel(error):
                 self.control.failed_cleanups.warn()
-                if self._stored.has_run_before:
-                    self._cancelled_replay.warn_of_error(error)
-                    with self.suspension.reaching_store():
-                        await self._replay.divergence.warn_of_unasked(scope, cleanup_seq=self.cancellation.cleanup_seq)
-                if not self._cancelled_replay.has_warned_of_error:
-                    self.control.skipped_cleanups.log_interruptions(self.agent[1], self.id)
+                self.control.skipped_cleanups.log_interruptions(self.agent[1], self.id)
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             return workflow_pb2.RUN_STATUS_FAILED, await self._failure(scope, error)
 
@@ -449,7 +409,7 @@ class Execution:
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
         with scope.entered(), self.control.direct_model_calls.watching():
             code = self._code.start(function)
-        self.cancellation.start(self._last_kept)
+        self.cancellation.start()
         ends: list[asyncio.Future[Any]] = [code, self.suspension.over]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         self._ended_s = self.run.loop.time()
@@ -463,28 +423,15 @@ class Execution:
             await asyncio.wait([code], timeout=0 if is_in_step else _UNWIND_S)
             raise Suspended
         await self.suspension.check_not_held(scope)
-        has_returned = not code.cancelled() and code.exception() is None
-        if has_returned and code.result() is not None and self._stored.has_run_before and self._stored.parent.id:
-            await self._check_result_for_parent(scope)
+        error = None if code.cancelled() else code.exception()
+        await self._replay.journal.reach(scope, error=error)
         await self._hold.end_earlier()
-        self.control.ending.begin(has_returned=has_returned)
+        self.control.ending.begin(has_returned=not (error or code.cancelled()))
         with self.control.in_users_code(), Unfreezing():
             return code.result()
 
-    async def _check_result_for_parent(self, scope: Scope) -> None:
-        with self.suspension.calling(scope):
-            if self.cancellation.is_delivered or not (found := await self._replay.outdated.result_problem(scope)):
-                return
-            if self.cancellation.is_wanted:
-                await self._hold.end_earlier()
-                raise self.cancellation.in_place_of_result()
-            await self._replay.outdated.hold_result(scope, *found)
-
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
         record_end(scope, error)
-        if self._stored.has_run_before and not self.cancellation.is_delivered:
-            with self.suspension.reaching_store():
-                await self._retry.warn_of_passed_effects()
         for_retry = await self._retry.plan(error, self.cancellation.as_raised(error))
         await self._replay.notes.write()
         raised, frames = error, stored_traceback(error, self._calls.runtime.stored_path)
@@ -499,13 +446,10 @@ class Execution:
         return {"error": stored_error(error, self._calls.guard), **for_retry, "traceback": frames}
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
-        self.cancellation.progress.warn_of_early_loss()
         await self.control.ending.wait(self._scope, self._ended_s)
         if status == workflow_pb2.RUN_STATUS_FAILED:
             with self.suspension.reaching_store():
                 await self.control.skipped_cleanups.warn_of_left_tasks(self._scope)
-        if status != workflow_pb2.RUN_STATUS_CANCELLED:
-            await self._step_output.warn_of_replaced(self._scope)
         await self.suspension.check_not_over()
         self.run.has_ended = True
         await self.cancellation.wait_for_threads(since_s=self._ended_s)  # The agent's next run must not overtake them.
@@ -552,13 +496,11 @@ class Execution:
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))
         request.actor = self.store.actor
-        if not (self._hold.task or self.cancellation.is_wanted or request.wake_unix_ms == 1):  # It only waits.
-            self.cancellation.progress.note_waits()
-            self.cancellation.progress.warn_of_early_loss()
-            await self._step_output.warn_of_replaced(self._scope)
+        inner_calls = filter(None, (wait.inner_call for wait in self.suspension.waits))
+        self._replay.journal.note_open([*self.cancellation.open.values(), *inner_calls])
         if self._hold.task and self._replay.permits:
             await self._replay.permits.leave_queues()
-        if not self._hold.may_be_ahead:
+        if not (self.suspension.is_handed_back or self._replay.journal.is_behind(self._scope)):
             await self._hold.end_earlier()
         await self._replay.notes.write()
         await self._output.flush()

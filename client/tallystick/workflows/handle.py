@@ -19,13 +19,13 @@ from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Denied, Invalid, Reason, Refused, TallystickError
-from tallystick.runs.changes.former_calls import Values
 from tallystick.runs.current import FRAMEWORK_LOOPS
+from tallystick.runs.former_calls import Values
 from tallystick.runs.identity import RESULT
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.run import on_loop, recorded
+from tallystick.runs.run import recorded
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import common_pb2, permit_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, without_details
@@ -33,7 +33,6 @@ from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
 from tallystick.workflows.hold import NEEDS_ID, resolve_command
-from tallystick.workflows.kept_children import agent_of_kept
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
@@ -478,9 +477,6 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
     run_id = cast("str", await recorded("agent.start", identity, write, target=identity[:3], values=arguments.values))
     agent = request.agent.agent
     if execution is not None and request.HasField("parent"):
-        if execution.run.replay.divergence.kept and (scope := CURRENT.get()):
-            find = functools.partial(agent_of_kept, execution, scope, digest_of(identity[:3]), run_id)
-            agent = cast("str", await on_loop(execution.run.loop, find)) or agent
         execution.children.was_started(agent, run_id, work)
         if FRAMEWORK_LOOPS.get() and (scope := CURRENT.get()):
             execution.tool_children.was_started(scope, agent, run_id)

@@ -17,10 +17,8 @@ from typing import Any, Final, cast
 from weakref import WeakSet
 
 from tallystick._inspection.stacks import is_from_signal_handler
-from tallystick.runs.changes.newest_outcomes import TaskNode
 from tallystick.runs.current import CURRENT
 from tallystick.runs.lanes import InLane
-from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.threads import AwaitedThread
 
@@ -38,14 +36,11 @@ def hook(loop: asyncio.AbstractEventLoop) -> None:
         if scope is None or not (scope.run.workflow and asyncio.iscoroutine(coro)):
             return plain_task(coro, **options)
         scope.failures.task_begins(sys.exception())
-        task = plain_task(_WithoutExit(coro, TaskNode(scope)), **options)
+        task = plain_task(_WithoutExit(coro), **options)
         if scope.run.loop is loop:
             scope.run.tasks.add(task)
             if contestants_around(scope):
                 scope.run.tasks_in_races.add(task)
-            for permit in AROUND.get():
-                if permit.cleanup_tasks is not None and permit.is_waived(scope, sys.exception()):
-                    permit.cleanup_tasks.add(task)
         return task
 
     def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
@@ -96,17 +91,9 @@ class _Job:
 class _WithoutExit(InLane):
     """Lets `sys.exit` fail a task, and not end the loop."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], node: TaskNode) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         super().__init__(coroutine)
-        self._node, self._pid = node, os.getpid()
-
-    def _begin(self) -> None:
-        self._node.begin()
-        super()._begin()
-
-    def _end(self) -> None:
-        self._node.end()
-        super()._end()
+        self._pid = os.getpid()
 
     def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
         try:

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
-from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.runs.changes.candidates import is_unmarked_effect
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import RESULT
+from tallystick.runs.labels import is_write
 from tallystick.runs.notes import FAILURE, Note
-from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, fallback_among
-from tallystick.runs.retries.failures import EFFECT_AFTER, STEP_AFTER, Failure, call_after
-from tallystick.runs.retries.handled_failures import read_later_calls, unless_handled
+from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, cuts_behind, fallback_among
+from tallystick.runs.retries.failures import STEP_AFTER, Failure, call_after
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
+from tallystick.runs.step_function import EFFECTS
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.skipped_cleanups import LEFT_TASKS_KEY
-
-_PASSED_KEY: Final = digest_of(["passed effect"])
 
 logger = logging.getLogger(__name__)
 logger.addFilter(lambda _record: not is_dry_run())
@@ -47,14 +44,10 @@ class Retry:
         """Return the fields of a stored error that its retry reads. `as_raised` comes from `Cancellation.as_raised`."""
         failures = self._scope.failures
         fields: dict[str, JSON] = {"forget": [], STEP_AFTER: "", **failures.cleanups(error)}
-        repeated: list[Failure] = []
         if not isinstance(error, GiveUp):
-            ending = failures.that_ended(as_raised, is_strict=self._replay.divergence.is_strict)
-            if failures.has_replayed:
-                await read_later_calls(self._scope)
-            repeated = unless_handled(self._scope, error, ending)
-            replaced = failures.replaced(error, by_own_errors=True) | set(ending).difference(repeated)
-            self._warn_of_failure(may_repeat_call=not replaced.isdisjoint(repeated))
+            repeated = failures.that_ended(as_raised, is_strict=True)
+            replaced = failures.replaced(error, by_own_errors=True)
+            self._warn_of_futile_retry()
             if effect := failures.failed_effect_after(repeated):
                 self._replay.notes.warn(
                     f"{effect} has failed in an `except` or `finally` block, but may have taken effect. A retry "
@@ -64,20 +57,15 @@ class Retry:
             notes = self._to_forget(error, repeated, replaced)
             if step := fallback_among(notes):
                 self._replay.notes.warn(FALLBACK_WARNING.format(step))
-            fields["forget"] = [*self._replay.notes.drop(notes)]
+            fields["forget"] = [*self._replay.notes.drop([*notes, *cuts_behind(self._scope, error)])]
             self._replay.after_error(self._scope).note_calls(notes)
             fields |= await self._children.that_ended(repeated)
-        if EFFECT_AFTER in fields and (fallbacks := failures.fallbacks(error, repeated)):
-            self._replay.divergence.note_fallbacks(self._replay.retries, fallbacks)
         return fields
 
     async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> list[str]:
         """Return the notes that a stored error has to forget. Only the first execution of a retry still has them."""
-        for key in (LEFT_TASKS_KEY, _PASSED_KEY):
-            self._replay.notes.withdraw_warning(key)
+        self._replay.notes.withdraw_warning(LEFT_TASKS_KEY)
         notes = self._replay.notes.named(names := failure.get("forget", ()))
-        if failure.get(EFFECT_AFTER) or STEP_AFTER not in failure:
-            self._replay.divergence.note_retry_after_cleanup(self._replay.retries)
         if "children" not in failure and any(note.value.get("step") == RESULT for note in notes):
             self._children.unlisted_until_ms = await now_unix_ms()
         if STEP_AFTER not in failure:
@@ -96,7 +84,10 @@ class Retry:
             for each in (*stored.by_name.values(), *stored.lasting.values())
             if seqs and seqs[0] < each.seq < seqs[-1]
         ]
-        effect_seq = max((each.seq for each in between if each.lasting or is_unmarked_effect(each)), default=0)
+        effect_seq = max(
+            (each.seq for each in between if each.is_lasting or each.label in EFFECTS or is_write(each.label)),
+            default=0,
+        )
         if effect_seq:
             logger.warning(
                 "run %s has failed on a worker of an older version, and has made an effect between its errors. That "
@@ -112,18 +103,6 @@ class Retry:
             )
         return [note for note in notes if note not in kept]
 
-    async def warn_of_passed_effects(self) -> None:
-        """For a run that fails, warn if its code has asked for a later call without asking for a stored effect."""
-        replay, candidates = self._replay, self._replay.divergence.candidates
-        passed = [each for each in await candidates.unasked(self._scope) if each.seq < replay.stored.asked_seq]
-        passed = [each for each in passed if not replay.notes.follows_retried_failure(each.seq)]
-        if effects := await candidates.unasked_effects(passed, self._scope, with_unmarked=False):
-            replay.notes.warn(
-                f"a run of agent {self._scope.run.agent[1]} has passed over its stored call of {effects[0].label}, and "
-                "has then failed. If another call has taken its place, that effect has happened twice",
-                _PASSED_KEY,
-            )
-
     def _to_forget(self, error: BaseException, repeated: list[Failure], replaced: set[Failure]) -> list[Note]:
         notes = [note for failure in repeated for note in failure.notes]
         notes += self._unseen_failures() if repeated else []
@@ -138,13 +117,7 @@ class Retry:
         last = max((each.seq for each in (*stored.by_name.values(), *stored.lasting.values())), default=0)
         return [note for note in self._scope.failures.on_their_way.values() if note.seq > last]
 
-    def _warn_of_failure(self, *, may_repeat_call: bool) -> None:
-        if may_repeat_call:
-            self._replay.notes.warn(
-                "a run has failed with a new error in an `except` block that had done work. A retry repeats the call "
-                "that had led there, so start a new run if that work has replaced the call. If the block only reports "
-                "the error, raise the new one with `from`"
-            )
+    def _warn_of_futile_retry(self) -> None:
         if self._replay.retries and not self._replay.made_labels:
             logger.warning(
                 "the retry of run %s has made no call again, since its error doesn't come from a failed call. If your "

@@ -129,14 +129,14 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
 
     taken = cast("dict[str, Any]", await execution.run.call(scope, CLAIM_LABEL, [context, board, task], take))
     held = _Held(execution, taken["log"], replace(wanted, holder=taken["holder"], epoch=taken["epoch"]))
-    lost, call_id = execution.run.replay.divergence.lost_tasks, held.info.holder.rpartition(":")[2]
+    lost, call_id = execution.run.replay.lost_tasks, held.info.holder.rpartition(":")[2]
     lost.record_claim(call_id)
     if taken["retries"] != run.retries:
         with execution.suspension.calling(scope), scope.order.looking(), outside_runs():
             try:
                 await held.take_again()
             except StaleOwner:
-                lost.add(task, call_id)
+                lost.add(scope, task, call_id)
                 raise
     execution.claims.append(held)
     return RunClaim(held)

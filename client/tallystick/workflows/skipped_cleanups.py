@@ -85,9 +85,9 @@ class SkippedCleanups:
 
     async def warn_of_left_tasks(self, scope: Scope) -> None:
         """Call this if the run fails, once its last attempts have ended."""
-        if await self._left_effect(scope.run.replay):
+        if self._left_effect(scope.run.replay):
             await scope.order.wait(math.inf)  # A task may be about to return the result of such an attempt.
-        if effect := await self._left_effect(scope.run.replay):
+        if effect := self._left_effect(scope.run.replay):
             scope.run.replay.notes.warn(
                 f"workflow {scope.run.workflow} has failed while a task that had called {effect} was unfinished, so "
                 "any cleanup of that task hasn't run. A retry continues the task. To let it clean up at once, use "
@@ -95,12 +95,12 @@ class SkippedCleanups:
                 LEFT_TASKS_KEY,
             )
 
-    async def _left_effect(self, replay: Replay) -> str:
+    def _left_effect(self, replay: Replay) -> str:
         """Return the name of an effect of an unfinished task or thread, or ""."""
         if effect := next((label for lane, label in self._with_effects.items() if lane.ended == math.inf), ""):
             return effect
         left = [lane for lane in self._replayed if any(each.ended == math.inf for each in self._lanes_around(lane))]
-        inner = await replay.stored.made_in([name for lane in left for name in self._replayed[lane]])
+        inner = replay.stored.made_in([name for lane in left for name in self._replayed[lane]])
         return next((each.label for each in inner if each.origin.effect or replay.reads_key(each.label)), "")
 
     def _lanes_around(self, lane: Lane | None) -> Iterator[Lane]:

@@ -15,7 +15,6 @@ from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
 from tallystick.runs.log import AgentLog
-from tallystick.runs.notes import DIVERGED
 from tallystick.runs.scope import Scope
 from tallystick.secrets.streams import TextStream
 from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
@@ -25,7 +24,6 @@ from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import steps_name
 
 _LABEL_BYTES: Final = 200
-_REPLACED_TEXT: Final = digest_of(["replaced text"])
 
 
 class StepOutput:
@@ -118,35 +116,20 @@ class StepOutput:
 
     async def withdraw_interrupted(self, call: Call) -> None:
         """Before a step's first new call, withdraw the text of its unfinished calls. Changed code may skip those."""
-        root = call.caller.scope.chain[0]
+        scope = call.caller.scope
         if not self._stored.outputs or call.name in self.attempts or call.label in self._new_labels:
             return
         self._new_labels.add(call.label)
-        for each in list(await root.run.replay.stored.unasked(root, call.label)):
+        for each in scope.run.replay.stored.unasked(scope, call.label):
             is_unfinished = each.step is not None and not each.step.is_completed
             # A parallel task may ask for it during the read, and then withdraws the text itself.
             if (
                 is_unfinished
                 and each.name in (earlier := await self.earlier_steps_with_text())
-                and each.is_unasked(root)
+                and each.is_unasked(scope)
             ):
                 earlier.discard(each.name)
                 self._reset(each.name)
-
-    async def warn_of_replaced(self, root: Scope) -> None:
-        """Warn if the output has the text of a replaced step. It stays, since a rollback would bring that step back."""
-        replay = root.run.replay
-        if not self._stored.outputs or replay.notes.get(DIVERGED, _REPLACED_TEXT):
-            return
-        if passed := await replay.replaced_steps.passed_for_new_calls(root):
-            calls = [*passed, *await replay.stored.made_in(each.name for each in passed)]
-            with_text = await self.earlier_steps_with_text()
-            if label := next((each.label for each in calls if each.name in with_text), ""):
-                replay.notes.warn(
-                    f"{label} has been called again after a change, so the run's output has its earlier text as well "
-                    "as the new one. With identified_by, a step isn't called again when its other arguments change",
-                    _REPLACED_TEXT,
-                )
 
     def was_cancelled(self, call: Call) -> None:
         """Record that the text of a step is unfinished, so that it is withdrawn with that of a step around it."""
@@ -193,8 +176,9 @@ class StepOutput:
                 await self._output.flush()
                 self._earlier[scope] = await self._store.emitted(self._stored.agent, self._stored.id)
             events = self._earlier[scope]
-            inner = await scope.run.replay.stored.inside(call.name, {self._prefix + each.step for each in events})
-        steps = set(map(self._label, [call.name, *inner]))
+        steps = set(
+            map(self._label, [call.name, *(each.name for each in scope.run.replay.stored.made_in([call.name]))])
+        )
         self._output.move([event for event in events if event.step in steps])
 
     async def earlier_steps_with_text(self) -> set[str]:
@@ -205,12 +189,12 @@ class StepOutput:
         return self._earlier_steps_with_text
 
     async def _withdraw_skipped(self, scope: Scope) -> None:
-        """Withdraw the text of inner steps that only earlier attempts have called, unless `done()` skips them."""
+        """Withdraw the text of inner steps that only earlier attempts have called."""
         stored, earlier = scope.run.replay.stored, await self.earlier_steps_with_text()
-        for name in sorted(await stored.inside(scope.inside, self._steps_with_text | earlier)):
-            if (call := stored.by_name[name]).is_unasked(scope) and not call.origin.is_skippable:
-                earlier.discard(name)
-                self._reset(name)
+        for each in stored.made_in([scope.inside]):
+            if (each.name in self._steps_with_text or each.name in earlier) and each.is_unasked(scope):
+                earlier.discard(each.name)
+                self._reset(each.name)
 
     def _take_cancelled(self, outer: str) -> list[str]:
         return [name for name, attempt in self._cancelled_in.pop(outer, ()) if self.attempts[name] == attempt]

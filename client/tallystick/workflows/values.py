@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, cast
 
+from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.question_names import is_hold
 from tallystick._rpc.call_limits import UNSERVED_S
@@ -132,14 +133,12 @@ class RunCheck:
     """What `Client.check_runs` has found for one open run. `str()` gives it as a sentence.
 
     Attributes:
-        new_call: the first call that the new code would make and the earlier code didn't, such as "shop.think"; or "".
-        may_repeat: the stored effects that the replay had not asked for when it stopped.
+        new_call: the call at which a worker would hold the run, such as "shop.think"; or "".
+        may_repeat: the stored call that the code would not repeat there.
         problem: says why the run cannot continue with the new code; otherwise "".
-        unchecked: the stored effects and open questions inside unfinished steps, tools and nodes, the nodes that wait
-            at interrupts, and the unfinished plain children. The check enters none of those, so a change to their code
-            may repeat an effect or lose an answer even if `is_safe` is true. It also lists the effects beyond the end
-            of the replay that a worker is expected to find, such as those whose `identified_by` or `once_per` is
-            unchanged. They are repeated if the values that identify them change.
+        unchecked: the unfinished steps, tools, graphs and plain children that have made calls of their own, and the
+            calls that a person has allowed. The check makes none of those, so a worker may still hold the run there.
+        divergence: the hold that a worker would give the run, or None.
     """
 
     agent: str
@@ -149,23 +148,21 @@ class RunCheck:
     may_repeat: tuple[str, ...] = ()
     problem: str = ""
     unchecked: tuple[str, ...] = ()
+    divergence: Divergence | None = None
 
     @property
     def is_safe(self) -> bool:
-        """Whether the run can continue, and has no stored effect that it may repeat, apart from `unchecked`."""
-        return not (self.may_repeat or self.problem)
+        """Whether the run would continue, apart from what is `unchecked`."""
+        return not self.problem
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether the run is safe, and makes no new call either."""
-        return self.is_safe and not self.new_call
+        """The same as `is_safe`, since a run with an undeclared change is held."""
+        return self.is_safe
 
     def __str__(self) -> str:
-        effects, unchecked = _counted(self.may_repeat), _counted(self.unchecked)
-        if unchecked:
-            unchecked += " could not be checked, since the check stops earlier, at a call that is new or unfinished"
-        new_call = self.new_call and f"its first new call is {self.new_call}"
-        found = "; ".join(filter(None, (self.problem, new_call, effects and f"{effects} may be repeated", unchecked)))
+        unchecked = _counted(self.unchecked) + " could not be checked" * bool(self.unchecked)
+        found = "; ".join(filter(None, (self.problem, unchecked)))
         return f"run {self.id} of agent {self.agent} ({self.workflow}): {found or 'unchanged'}"
 
 

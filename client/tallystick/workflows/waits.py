@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
@@ -18,10 +18,9 @@ from tallystick._model.question_names import asked_key
 from tallystick.errors import Invalid, NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.changes.lost_questions import Asked
 from tallystick.runs.identity import NOTE, RECEIVE, SLEEP, call_name
 from tallystick.runs.limits.limit_block import AROUND
-from tallystick.runs.notes import ASKED, UNSEEN, WAIT, Note
+from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
 from tallystick.runs.races.contestants import Received, record_received, take_turn
 from tallystick.runs.retry import mark_final
@@ -171,7 +170,6 @@ class Waits:
                 return unix_ms
 
             async def look(wait: Wait) -> None:
-                await self._replay.outdated.sleep_begins(wait.call)
                 await self.waiting(replace(wait, until_unix_ms=unix_ms))
 
             await self.recorded(SLEEP, identity, None, look, came)
@@ -222,8 +220,6 @@ class Waits:
         if suspends := call.is_poll and not call.caller.scope.inside and not self._code.may_catch_error():
             timeout_s = None
         wait = replace(await self._wait_of(call, timeout_s, partial(self._answered, question)), question=question.id)
-        if call.is_question and self._replay.is_replay:
-            self._warn_if_retyped(call, question)
         if may_share_id := bool(self._run.asking.own_ids) and call.is_question and not call.has_lost:
             await self._free_id(call, question)
         async with self.cuts.asking(call, question.id, self._asked_key(question)):
@@ -233,25 +229,6 @@ class Waits:
         if wait.until_unix_ms and await self.is_late(wait, await self._people.answered_unix_ms(question)):
             raise unanswered(question.id)
         return answer
-
-    def _warn_if_retyped(self, call: Call, question: Question) -> None:
-        """Warn if a question replaces a stored one with the same text. The schema is a part of what identifies it."""
-        own, asked = _wording(call, question), call.caller.scope.chain[0].asked
-        for note in self._earlier_by_text.get(own["text"], ()):
-            if note.value["schema"] != own["schema"] and digest_of(note.value["question"]["call"]) not in asked:
-                self._replay.notes.warn(
-                    "a question is asked again because its as_type or response_schema has changed, so an answer to the "
-                    "earlier one doesn't count. Check whether the run has ignored such an answer, and keep the type "
-                    "of a question as it is while runs are open"
-                )
-
-    @cached_property
-    def _earlier_by_text(self) -> dict[JSON, list[Note]]:
-        found: dict[JSON, list[Note]] = {}
-        for note in self._replay.notes.of_kind(ASKED):
-            if "text" in note.value:
-                found.setdefault(note.value["text"], []).append(note)
-        return found
 
     async def _free_id(self, call: Call, question: Question) -> None:
         """End a different question of this run with the same id. A call does so once, so a replay ends no later one."""
@@ -275,9 +252,8 @@ class Waits:
                 await self._people.withdraw_of_other_run(question)
             with suppress(TimeoutError):
                 return await self._people.ask(question, 0)
-            outermost = next((each.inside for each in call.caller.scope.chain[1:]), call.name)
-            asked = Asked(question.id, call.name, outermost, self._stored.epoch)
-            notes.add(ASKED, key, {"question": asked._asdict(), **_wording(call, question)} if call.is_question else {})
+            call.is_noted = call.is_question
+            notes.add(ASKED, key, {"id": question.id, **call.record} if call.is_question else {})
         if suspends:
             self._suspension.press()
             if notes.get(ASKED, _poll_key(question.id)) is None:
@@ -345,12 +321,14 @@ class Waits:
         )
         is_over = wait.until_unix_ms == _OVER
         while True:
+            self._replay.storing(call)
             taken = await self._lease.send(request, lambda: store.write(lambda stub: stub.TakeMessage, request))
             if taken.value:
                 self._replay.was_stored(call)
                 return await store.values.restored(taken.value)
             if is_over or taken.is_late:
                 return await self._replay.keep(call, None)
+            call.caller.scope.order.release(call)
             # The timer may be faster than the news of a message that came in time, so one more look follows it.
             is_over = not await self.waiting(replace(wait, wants_message=True), partial(self._sent, waits=True))
 
@@ -365,11 +343,6 @@ def unanswered(question_id: str) -> TimeoutError:
 def poll_prefix(run: workflow_pb2.RunInfo, question_id: str) -> str:
     """Return the first part of the name of the note which says that a run only wanted to look for this answer."""
     return f"{steps_name(run.token)}:{NOTE}{ASKED}:{_poll_key(question_id)}:"
-
-
-def _wording(call: Call, question: Question) -> dict[str, JSON]:
-    text = digest_of([call.caller.scope.inside, call.own_id, question.value])
-    return {"text": text, "schema": digest_of(question.response_schema)}
 
 
 def _poll_key(question_id: str) -> str:

@@ -28,7 +28,6 @@ from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
 from tallystick.workflows.handle import RunHandle, typed_result
-from tallystick.workflows.hold import BEFORE_RESULTS
 from tallystick.workflows.lookalike_runs import arguments_to_continue
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.places import share_places
@@ -345,7 +344,6 @@ class Worker:
             execution.hand_back()
         if self._executions and not self._calls.closed:
             await asyncio.wait(self._executions, timeout=None if math.isinf(self._grace_s) else self._grace_s)
-        await asyncio.gather(*(execution.note_stop() for execution in self._executions.values()))
         for execution in self._executions.values():
             execution.stop()
         if self._executions:
@@ -393,7 +391,7 @@ class _RunHere(RunHandle[JSON]):
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
             return False
         if any(map(is_hold, run.questions)):
-            detail = (await self._store.info(run, 0, is_paused=False)).detail.partition(BEFORE_RESULTS)[0]
+            detail = (await self._store.info(run, 0, is_paused=False)).detail
             raise Conflict(
                 f"run {run.id!r} cannot continue: {detail}", reason=Reason.RUN_CONFLICT, metadata={"run": run.id}
             )

@@ -100,7 +100,7 @@ async def test_keep_lets_a_cancelled_run_reach_its_cleanup(cluster, client, body
 @simulated()
 async def test_effects_without_origins_keep_their_cleanup(cluster, client, monkeypatch, body, strict):
     with monkeypatch.context() as patch:  # 0.3.0 stored neither of these.
-        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")
+        patch.setattr("tallystick.runs.origin.Origin.cause", "")
         patch.setattr("tallystick.workflows.progress.Progress.note_waits", lambda _: None)
         run = await cancelled_after_deploy(client, body)
     async with client.worker(deployed, strict=strict):

@@ -9,7 +9,7 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tallystick.runs.equal_calls import Origin
+from tallystick.runs.origin import Origin
 from tallystick_node.cli.run.check import _report
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 from tests.simulated.workflows.test_deploys import (

@@ -9,7 +9,7 @@ from tallystick import ops
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs import step_function
-from tallystick.runs.equal_calls import Origin
+from tallystick.runs.origin import Origin
 from tallystick.runs.identity import STEP_LABELS
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.simulated.workflows.test_check_runs import checked, plain_child, waiting

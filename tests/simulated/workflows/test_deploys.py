@@ -555,7 +555,7 @@ async def test_an_old_run_may_call_an_effect_inside_a_step_and_directly(cluster,
         await pay(8, "")
 
     with monkeypatch.context() as patch:
-        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")  # 0.3.0 stored no outer steps.
+        patch.setattr("tallystick.runs.origin.Origin.cause", "")  # 0.3.0 stored no outer steps.
         run = await before_deploy(client, body)
     await client.agent("a").send("end")
     await finished(client, run)
@@ -573,7 +573,7 @@ async def test_an_old_run_is_held_for_a_changed_effect_beside_a_step(cluster, cl
         await pay(7, code.prompt)
 
     with monkeypatch.context() as patch:
-        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")
+        patch.setattr("tallystick.runs.origin.Origin.cause", "")
         run = await before_deploy(client, lambda _: asyncio.gather(slow(), late()))
     async with client.worker(deployed, strict=True):
         assert "inside another step" in (await is_held(run)).detail

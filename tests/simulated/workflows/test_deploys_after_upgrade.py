@@ -19,7 +19,7 @@ def first_worker(request, monkeypatch):
     def storing():
         with monkeypatch.context() as patch:
             if request.param == "0.3.0":
-                patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")
+                patch.setattr("tallystick.runs.origin.Origin.cause", "")
                 patch.setattr("tallystick.workflows.progress.Progress.note_waits", lambda _: None)
             yield
 

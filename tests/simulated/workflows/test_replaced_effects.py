@@ -330,7 +330,7 @@ async def test_keep_is_withdrawn_if_the_call_was_an_added_one(cluster, client, i
 def without_origins():
     """Store calls as 0.3.0 did."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("tallystick.runs.equal_calls.Origin.cause", "")
+        patch.setattr("tallystick.runs.origin.Origin.cause", "")
         patch.setattr("tallystick.runs.lasting._Mark.packed", lambda _: b"")
         yield
 

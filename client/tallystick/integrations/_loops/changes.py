@@ -15,8 +15,8 @@ from tallystick.integrations._loops.failed_tools import warn_of_wait_after_error
 from tallystick.integrations._loops.missed_answers import MissedAnswers, was_asked_too_late
 from tallystick.integrations._loops.moved_keys import began_with_own_key, check_first_key
 from tallystick.integrations._loops.ports import PortCheck
-from tallystick.runs.changes.candidates import APPROVAL, CANDIDATES, is_of_program
-from tallystick.runs.equal_calls import Origin
+from tallystick.runs.labels import APPROVAL, CANDIDATES, is_of_program
+from tallystick.runs.origin import Origin
 from tallystick.runs.identity import EVENT_WAITS, STEP_LABELS, call_name
 from tallystick.runs.notes import KEPT, PASSED
 from tallystick.runs.races.contestants import contestants_in
@@ -24,7 +24,7 @@ from tallystick.runs.replay import outer_of
 from tallystick.runs.retries.dropped_effects import Effects
 from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import StepCall
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.workflows.execution import execution_of
 
 

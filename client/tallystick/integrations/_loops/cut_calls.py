@@ -16,7 +16,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.log import BEGIN_AFTER_S
 from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.uncounted_calls import counts_models
 

@@ -39,17 +39,17 @@ from tallystick.integrations._loops.moves import Displaced, Inputs, Moves
 from tallystick.integrations._loops.series import Series
 from tallystick.integrations._loops.tool_variables import variables_of
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import repeat_key
+from tallystick.runs.labels import repeat_key
 from tallystick.runs.changes.divergence import Decision
 from tallystick.runs.changes.newest_outcomes import Subtree, tasks_around
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.equal_calls import Origin
-from tallystick.runs.equal_questions import call_key
+from tallystick.runs.origin import Origin
+from tallystick.runs.identity import call_key
 from tallystick.runs.identity import EVENT_WAITS, call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Note
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.execution import execution_of
 

@@ -18,7 +18,7 @@ from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick.errors import NotFound
 from tallystick.integrations._loops.ends import LoopEnd
-from tallystick.runs.equal_calls import Origin
+from tallystick.runs.origin import Origin
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once

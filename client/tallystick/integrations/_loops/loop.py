@@ -53,10 +53,10 @@ from tallystick.integrations._loops.reruns import Reruns
 from tallystick.integrations._loops.series import Series
 from tallystick.integrations._loops.tool_portal import ToolPortal
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import APPROVAL, is_of_program
+from tallystick.runs.labels import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.equal_questions import call_key
+from tallystick.runs.identity import call_key
 from tallystick.runs.identity import call_name, call_parts
 from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Notes
 from tallystick.runs.pitfalls import warn_once
@@ -66,7 +66,7 @@ from tallystick.runs.retries.failed_calls import warn_before_repeat
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Scope
 from tallystick.runs.step_function import step_function
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit

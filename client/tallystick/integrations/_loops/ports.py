@@ -18,7 +18,7 @@ from tallystick.runs.notes import DIVERGED, KEPT
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import Contestant
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.workflows.execution import execution_of
 
 _GRAPH: Final = "graph.begin"

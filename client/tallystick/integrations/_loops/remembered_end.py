@@ -9,10 +9,10 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops.changes import ToolCalls
-from tallystick.runs.changes.candidates import APPROVAL
+from tallystick.runs.labels import APPROVAL
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.execution import execution_of

@@ -28,7 +28,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.workflows.execution import Execution
 
 _NODE: Final = "HumanInTheLoopMiddleware.after_model"

@@ -14,7 +14,7 @@ from tallystick.integrations.langgraph.graph_shape import DEFAULT_NAME, Shape, h
 from tallystick.runs.call import Call
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 from tallystick.workflows.execution import Execution
 
 ENDS_STORED_TURN: Final = (

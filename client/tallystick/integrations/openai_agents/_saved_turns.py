@@ -22,10 +22,10 @@ from tallystick._model.json import JSON
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.changes import may_have_handled_error, note_passed
 from tallystick.integrations._loops.loop import Loop
-from tallystick.runs.equal_calls import Origin
+from tallystick.runs.origin import Origin
 from tallystick.runs.notes import PASSED
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
+from tallystick.runs.history import StoredCall
 
 _OTHER_ANSWER: Final = (
     "an agent with a new name or key has given another answer than the one that its session keeps for this turn. "

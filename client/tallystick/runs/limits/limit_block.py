@@ -3,9 +3,6 @@
 Entering it is a call of the run, so a replay enters its blocks in their first order, and without queueing. If a block
 then makes a new call and no longer has its permit, as after a retry, that call waits for one. Threads don't keep that
 order, so outside steps a workflow enters blocks only on the thread of its function.
-
-If a deploy has put a block around work that is then cancelled, that work began without the permit, and its cleanup
-needs none either.
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ import threading
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
-from weakref import WeakSet
 
 from tallystick._model.json import JSON
 from tallystick._model.limit import Limit, checked_key, checked_units
@@ -34,9 +30,6 @@ AROUND: Final[ContextVar[tuple[Permit, ...]]] = ContextVar("tallystick_permits",
 
 BLOCK: Final = "/block"
 """Ends the name of a block's permit, which must outlast the step that stores its entry."""
-
-ADDED: Final = "added"
-"""The stored result of an entry that a cancelled replay has made without a permit, to reach the calls in the block."""
 
 
 def entry_digest(permit: Permit, inside: str) -> str:
@@ -123,13 +116,10 @@ class LimitBlock:
             return None if inside else await replay.keep(call, None)  # Each attempt at a step really runs the block.
 
         try:
-            if await replay.call(call, take) == ADDED:
-                permit.cleanup_tasks = WeakSet()
+            await replay.call(call, take)
             if call.has_outcome:
                 await find()
-            is_lost = call.has_outcome and not permit.is_held and permit.cleanup_tasks is None
-            permit.is_new = is_lost or (call.is_overtaken and not call.has_outcome) or bool(inside)
-            permit.is_late = call.is_late
+            permit.is_new = (call.has_outcome and not permit.is_held) or bool(inside)
         except BaseException:
             permits.release(permit)
             raise

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
-from weakref import WeakSet
 
 from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, Limit, circle_at
 from tallystick._model.log import Consistency
@@ -26,7 +25,6 @@ from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
-from tallystick._util.caller_thread import CALLER_ERROR
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.current import note_own_count
@@ -80,10 +78,8 @@ class Permit:
         returned: is set when that permit is given up.
         workers: for a block, the attempts that have begun in it and their threads, as long as they are at work.
         deadline: frees the permit of a block that was left, if its workers take too long.
-        cleanup_tasks: for a block that was added around cancelled work, the tasks that its cleanup has started.
         is_new: an earlier permit for the same code may have been given up. It is False only for a workflow's block
             that has never lost its permit.
-        is_late: a changed step came before its stored block, which has yet to show that it belongs to this task.
         outcomes: the label of each call that has ended under it, by the call's name. `lost_mutex.py` keeps them.
         outdated: the label of such a call whose outcome was stored, until the block's next call has been checked.
     """
@@ -110,9 +106,7 @@ class Permit:
     returned: asyncio.Event | None = None
     workers: set[object] = field(default_factory=set)
     deadline: asyncio.TimerHandle | None = None
-    cleanup_tasks: WeakSet[asyncio.Task[Any]] | None = None
     is_new: bool = True
-    is_late: bool = False
     outcomes: dict[str, str] = field(default_factory=dict)
     outdated: str = ""
 
@@ -134,15 +128,6 @@ class Permit:
         """Return whether it is for a step or a subagent's call, and `outer` is for a tool around it with that limit."""
         is_same = outer.owner is self.owner and outer.queue == self.queue
         return is_same and outer.is_shared and not self.name.endswith(BLOCK)
-
-    def is_waived(self, scope: Scope, handling: BaseException | None) -> bool:
-        """Return whether the calling code cleans up work that began before this block was added."""
-        if self.cleanup_tasks is None:
-            return False
-        if scope.inside or asyncio.current_task() in self.cleanup_tasks:  # A step was admitted as a whole.
-            return True
-        handling = handling or CALLER_ERROR.get()
-        return handling is not None and any(not isinstance(each, Exception) for each in scope.failures.chain(handling))
 
     def held_around(self, streams: Sequence[Permit] = ()) -> list[Permit]:
         """Return the permits of the same queue that the steps and blocks around it hold, or these streams."""
@@ -252,7 +237,7 @@ class Permits:
         """Before a new call, take the permits of the blocks that the replay has entered without them."""
         await lost_mutex.check_new_call(call, self._mutexes_around(call))
         for permit in AROUND.get():
-            if permit.owner is self and not permit.is_waived(call.caller.scope, call.caller.handling):
+            if permit.owner is self:
                 await self.take(permit, call)
 
     async def find_kept(self, permit: Permit) -> None:

@@ -20,13 +20,12 @@ from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.loose_ends import LooseEnds
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_calls import StoredCall
 
 _LONGEST_S: Final = 60.0
 """A replayed loser that makes no call for this long is cancelled where it is."""
 
-_CHANGED_S: Final = 1.0
-"""A stored call counts as removed from the code if no contestant is on its way to it after this long."""
+_RIVALS_S: Final = 1.0
+"""A wait that is over lets its rivals come back to their own waits for at most this long."""
 
 _TURN_S: Final = 10.0
 """A wait that is over lets an earlier one go first for at most this long. Another task may have taken its message."""
@@ -119,7 +118,6 @@ class Contestant:
     Args:
         race: the digest of the name of the call that has begun its race.
         rivals: the contestants of its race, to which it adds itself.
-        to_replay: if the race is open, the calls that were stored since it began, the newest first. All share it.
         earlier: its `calls` as they were stored with the winner; None if the race is open.
         is_continued: an earlier execution has begun the race and left it open.
 
@@ -130,7 +128,6 @@ class Contestant:
         calls: by their keys.
         loops: for each loop of a framework's agent that it has begun, the digest of the agent's name and the key.
         is_past_replay: set when it has ended, or makes a call that has no stored outcome.
-        waiting_calls: the number of its calls that wait for the rivals to catch up.
         received: its last message, until it asks for the next one.
         turns: by their keys, the cluster times at which its waits were over; 0 while that isn't known.
     """
@@ -141,7 +138,6 @@ class Contestant:
         race: str,
         coroutine: Coroutine[Any, Any, Any],
         rivals: list[Contestant],
-        to_replay: list[StoredCall],
         earlier: dict[str, list[Any]] | None,
         *,
         has_lost: bool,
@@ -157,9 +153,8 @@ class Contestant:
         self.is_past_replay: Final = asyncio.Event()
         self.loose_ends: Final = LooseEnds(scope.run.replay)
         self.is_stopped = False
-        self.waiting_calls = 0
         self.received: Received | None = None
-        self._rivals, self._to_replay = rivals, to_replay
+        self._rivals = rivals
         self._earlier = {key: MadeCall(*call) for key, call in (earlier or {}).items()}
         self._to_reach = set(self._earlier)
         self._counts: dict[str, deque[int]] = defaultdict(deque)
@@ -222,33 +217,14 @@ class Contestant:
         """Whether a wait of a rival is known to be over, and has yet to return."""
         return any(any(each.turns.values()) for each in self._rivals if each is not self)
 
-    async def before_outcome(self, key: str, seq: float) -> None:
+    async def before_outcome(self, key: str) -> None:
         """Keep the outcome of a call from a loser, which would drop it. It may be a message."""
-        if self._to_replay and not self.is_stopped:
-            await self._let_rivals_catch_up(seq)
         if not self.is_stopped and any(each.task.done() for each in self._rivals):
             await asyncio.sleep(0)  # That task's callback decides the race.
         if self.is_stopped and key in self.calls:
             await self.scope.order.wait(math.inf)  # A `TaskGroup` takes some iterations to pass the cancel on.
             if (task := asyncio.current_task()) and cancels_of(task):
                 raise asyncio.CancelledError  # The step has caught it, which a replay could not repeat.
-
-    async def _let_rivals_catch_up(self, seq: float) -> None:
-        """Wait for the calls that were stored before an outcome, or a loser could miss its cleanup or its messages."""
-        calls, waited_s, stuck_s = self._to_replay, 0.0, 0.0
-        self.waiting_calls += 1
-        try:
-            while calls and (due := calls[-1]).seq < seq:
-                if due.id in self.scope.asked or stuck_s > _CHANGED_S or waited_s >= _LONGEST_S:
-                    calls.pop()
-                    continue
-                await self.scope.run.replay.stored.until_asked(due, _CHANGED_S)
-                is_stuck = all(each.waiting_calls or each.is_past_replay.is_set() for each in self._rivals)
-                waited_s = 0.0 if due.id in self.scope.asked else waited_s + _CHANGED_S
-                stuck_s = min(waited_s, stuck_s + _CHANGED_S) if is_stuck else 0.0
-        finally:
-            self.waiting_calls -= 1
-        await self.scope.order.wait(seq)
 
     def set_turn(self, key: str, unix_ms: float) -> None:
         """Record when a wait was over. With infinity, it holds back no rival."""
@@ -261,9 +237,8 @@ class Contestant:
         """Wait until the rivals are back at their waits, and have got the outcomes that were there before a time."""
         rivals = [each for each in self._rivals if each is not self]
         if not self._has_met_rivals:
-            await self._let_rivals_catch_up(math.inf)
             with suppress(TimeoutError):  # A rival may make no calls at all.
-                async with asyncio.timeout(_CHANGED_S):
+                async with asyncio.timeout(_RIVALS_S):
                     for each in rivals:
                         await each.is_past_replay.wait()
             self._has_met_rivals = True
@@ -312,7 +287,6 @@ class Contestant:
             await winner.is_past_replay.wait()
             await self._at_earlier_place()
             await self.scope.order.wait(math.inf)
-            self._skip_the_rest()
             self.stop()
             await self.scope.order.wait(math.inf)
         finally:
@@ -329,13 +303,6 @@ class Contestant:
                 "a loser of agent.first was replayed and did not come back to the place where it had been cancelled. "
                 "Either its code has changed, or it waits for something outside steps: put slow work into steps"
             )
-
-    def _skip_the_rest(self) -> None:
-        """Calls that changed code has not come to stay the loser's. Only its messages and answers go to others."""
-        for key, call in self._earlier.items():
-            if key not in self.calls and not call.is_question:
-                self.scope.counts.take_if_free(call.digest, call.number)
-                self.scope.record_call(call.name)
 
     async def _hold(self, key: str) -> None:
         if self.has_lost and not self.is_stopped:

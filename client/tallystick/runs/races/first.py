@@ -13,12 +13,10 @@ from typing import Any, Final, cast
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.equal_questions import call_key
-from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.identity import call_digest, call_key, call_name
 from tallystick.runs.notes import WINNER
 from tallystick.runs.races.contestants import Contestant, contestants_around, contestants_in
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
-from tallystick.runs.stored_calls import StoredCall
 
 FIRST: Final = "agent.first"
 _END: Final = f"{FIRST}.winner"
@@ -36,17 +34,14 @@ async def first(key: str, coroutines: _Coroutines) -> tuple[str, Any]:
         run, keep = scope.run, scope.run.replay.keep
         # Its begin and its end are calls, so they are counted, ordered and cancelled as all calls are.
         begin = await run.call(scope, FIRST, [key, *sorted(coroutines)], lambda call: keep(call, call.name))
-        race_key, to_replay = digest_of(begin), []
-        if run.replay.notes.get(WINNER, race_key) is None:
-            with outside_runs(), scope.order.looking():
-                to_replay = await run.replay.stored.unasked_after(scope, cast("str", begin))
+        race_key = digest_of(begin)
     except BaseException:
         for each in (key, *coroutines.values()):
             if isinstance(each, Coroutine):
                 each.close()
         raise
     run.replay.has_races = True
-    race = _Race(scope, race_key, coroutines, to_replay, has_begun=begin in run.replay.stored.by_name)
+    race = _Race(scope, race_key, coroutines, has_begun=begin in run.replay.stored.by_name)
     try:
         with _ending_in_order(scope, race_key):
             name, task = await race.run()
@@ -85,9 +80,7 @@ def _checked_scope(key: object, coroutines: Mapping[str, object]) -> Scope:
 class _Race:
     """One race in one execution. The note of its winner is stored before any call that follows, such as a cleanup."""
 
-    def __init__(
-        self, scope: Scope, key: str, coroutines: _Coroutines, to_replay: list[StoredCall], *, has_begun: bool
-    ) -> None:
+    def __init__(self, scope: Scope, key: str, coroutines: _Coroutines, *, has_begun: bool) -> None:
         self._notes, self._key = scope.run.replay.notes, key
         self._caller = cast("asyncio.Task[Any]", asyncio.current_task())
         self._cancels = self._caller.cancelling()
@@ -101,7 +94,7 @@ class _Race:
         for name, coroutine in coroutines.items():
             earlier, has_lost = note.value["calls"][name] if note else None, self._winner not in (None, name)
             self._contestants[name] = each = Contestant(
-                scope, key, coroutine, rivals, to_replay, earlier, has_lost=has_lost, is_continued=is_continued
+                scope, key, coroutine, rivals, earlier, has_lost=has_lost, is_continued=is_continued
             )
             each.task.add_done_callback(partial(self._ended, name))
 

@@ -12,6 +12,7 @@ of the next item of a batch. A run or a step that fails therefore notes the call
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import math
 from bisect import bisect
@@ -22,16 +23,20 @@ from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.changes.divergence import NOT_CALLED
-from tallystick.runs.changes.replaced_steps import is_parallel
 from tallystick.runs.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.retries.skipped_work import SkippedWork, id_of, is_only_counted
+from tallystick.runs.scope import Scope
 from tallystick.runs.threads import calling_task
 
 _NOW_WITHOUT_KEY: Final = call_digest("agent.now", "", "")
 """It is never made again, since a new time would change the arguments of every cleanup that takes it."""
 
+_NOT_CALLED: Final = (
+    "a retried run hasn't called {step} with its new arguments, because {option} makes that call equal to one that has "
+    "followed the error. This is right if both are one cleanup in `finally`, or only a deploy has changed them. "
+    "Otherwise, make that effect by hand, and add the argument that differs to {option}"
+)
 _STALE: Final = (
     "a retried run has got the stored outcome of a call of {} that had followed its error, so that outcome is older "
     "than the work of the retry. Check what the run has done with it, and whether a cleanup is still to be done. "
@@ -152,7 +157,10 @@ class AfterError:
             return
         if call.once_given and self._had_other_arguments_after_error(call):
             option = "its key" if call.label == EDIT_CONTEXT else "once_per"
-            self._notes.warn(NOT_CALLED.format(step=call.label, option=option))
+            self._notes.warn(_NOT_CALLED.format(step=call.label, option=option))
+            await self._notes.write()
+        elif call.step and call.given and not is_in_handler and self._was_made_otherwise(call):
+            self._notes.warn(_NOT_CALLED.format(step=call.label, option="identified_by"))
             await self._notes.write()
         if self._listings:  # A handler may well meet its own steps again.
             since = self._stale.get(call_id, math.inf) if is_value or not is_in_handler else math.inf
@@ -176,6 +184,13 @@ class AfterError:
             return False
         return self._notes.follows_retried_failure(call.stored_seq)
 
+    def _was_made_otherwise(self, call: Call) -> bool:
+        """No stored fact distinguishes a `finally` block from two calls that share their `identified_by`."""
+        stored = call.caller.scope.run.replay.stored.get(call.name) if self._retries else None
+        if stored is None or stored.origin.given in ("", call.given):
+            return False
+        return bool(stored.origin.in_handler or (call.effect and self._notes.follows_retried_failure(stored.seq)))
+
     def _had_other_arguments_after_error(self, call: Call) -> bool:
         has_changed = self._once_given.get(id_of(call.digest, call.count), call.once_given) != call.once_given
         return has_changed and self._notes.follows_retried_failure(call.stored_seq)
@@ -185,7 +200,7 @@ class AfterError:
         if error is None:
             seq = call.stored_seq if call.has_outcome else math.inf
             self._newest_result_seq = max(self._newest_result_seq, seq)
-            if self._listings and seq > self._listings[0].seq and is_parallel(call.caller.scope):
+            if self._listings and seq > self._listings[0].seq and _is_parallel(call.caller.scope):
                 self._retrying.add(calling_task())
             if call.effect or call.once_per is not None or (call.step and call.step.step.takes_state):
                 self._newest_effect_seq = max(self._newest_effect_seq, seq)
@@ -194,3 +209,10 @@ class AfterError:
 
     def _key(self, retries: int) -> str:
         return digest_of([self._scope_id, retries])
+
+
+def _is_parallel(scope: Scope) -> bool:
+    """Return whether the caller may be a task or a thread that the workflow's function has started."""
+    run = scope.run
+    is_parallel = asyncio.current_task() is not run.main_task if run.is_async_workflow else len(run.threads) > 1
+    return is_parallel and not scope.inside

@@ -13,13 +13,14 @@ from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.identity import CHILD, function_in
+from tallystick.runs.labels import is_of_program
+from tallystick.runs.lanes import LANE
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
-from tallystick.runs.retries.failures import FALLBACK_IN, Failure, call_after, only_wraps
-from tallystick.runs.retries.handled_failures import unless_handled
+from tallystick.runs.origin import OWN_ERROR, STORED_ERROR
+from tallystick.runs.retries.failures import FALLBACK_IN, Failure, call_after, is_timeout, only_wraps
 from tallystick.runs.retry import mark_final
-from tallystick.runs.scope import Scope
+from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.step_function import EFFECTS
 from tallystick.runs.stored_errors import (
     add_local_bases,
@@ -50,22 +51,24 @@ def may_undo(call: Call) -> bool:
     return call.does_work or call.label in _UNDOING
 
 
-async def store_failure(call: Call, error: BaseException) -> None:
+async def store_failure(call: Call, error: BaseException) -> Note:
     """Remember the error of a call that was really made, before its caller gets that error."""
     replay = call.caller.scope.run.replay
     shown = error if isinstance(error, Exception) else RuntimeError("the step raised CancelledError")
-    value: dict[str, JSON] = {"step": call.label, "error": stored_error(shown, replay.guard), **call.cleanups}
+    value: dict[str, JSON] = {"error": stored_error(shown, replay.guard), **call.cleanups}
     if shown is not error:
         value["is_cancel"] = True
     if call.has_given_up:
         value["has_given_up"] = True
     if names := replay.notes.drop(call.to_forget):
         value["names"] = list(names)
-    _record(call, error, replay.add_note(FAILURE, call, **value))
+    _record(call, error, note := replay.add_note(FAILURE, call, **value))
+    replay.journal.call_has_failed(call, note)
     # These two usually end the execution, so they are stored only if the code goes on to another call.
-    if not (call.is_poll or isinstance(error, TallystickError)):
+    if call.caller.scope.is_parallel or not (call.is_poll or isinstance(error, TallystickError)):
         with suppress(TallystickError):  # The note stays unwritten, and no call begins before it is stored.
             await replay.notes.write()
+    return note
 
 
 async def forget_inner_failures(call: Call) -> None:
@@ -110,7 +113,7 @@ def _record(call: Call, error: BaseException, failure: Note) -> None:
     replay = scope.run.replay
     is_waiting = call.is_question and isinstance(error, TimeoutError)
     if is_waiting:
-        scope.open_questions[call.digest, call.caller.made_for] = call.count
+        scope.open_questions[call.digest] = call.count
     mark_final(error)
     may_have_happened = replay.is_effect(call) or call.label.startswith(CHILD)
     if call.has_given_up or not may_have_happened:
@@ -133,8 +136,8 @@ def record_end(scope: Scope, error: BaseException) -> None:
 def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
     """Return the notes to forget after an error has ended a plain run or an attempt. `failures.py` says which."""
     record_end(scope, error)
-    forgotten = scope.failures.forgotten_by(error, is_strict=scope.run.replay.divergence.is_strict)
-    forgotten = unless_handled(scope, error, forgotten)
+    forgotten = scope.failures.forgotten_by(error, is_strict=bool(scope.run.workflow))
+    forgotten = scope.run.replay.journal.without_handled(scope, forgotten)
     if scope.failures.is_of_calls(error):
         mark_final(error)  # It may be a copy of the one that was marked.
     elif scope.inside and isinstance(error, Exception):
@@ -149,7 +152,23 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
         scope.failures.fallback_in = step
         if not scope.inside:
             pitfalls.warn_once(FALLBACK_WARNING.format(step))
-    return notes
+    return notes + cuts_behind(scope, error)
+
+
+def cuts_behind(scope: Scope, error: BaseException) -> list[Note]:
+    """Return the notes about the calls whose timeout has ended the code, since a retry makes those again."""
+    ending = error.exceptions if isinstance(error, BaseExceptionGroup) else [error, error.__cause__]
+    return scope.last_cuts[:] if any(each and is_timeout(each) for each in ending) else []
+
+
+def handler_mark(caller: Caller) -> str:
+    """Return `Origin.in_handler` for a call."""
+    scope, lane = caller.scope, LANE.get()
+    if (handling := scope.failures.own(caller.handling)) is None:
+        # A task doesn't see the error that was being handled when it was started.
+        is_in_handler = lane and lane.is_in_handler and not (scope.lane and scope.lane.is_in_handler)
+        return OWN_ERROR if is_in_handler else ""
+    return STORED_ERROR if scope.failures.is_of_calls(handling) or is_timeout(handling) else OWN_ERROR
 
 
 def _warn_of_undo(scope: Scope, error: Exception) -> None:
@@ -164,8 +183,8 @@ def _warn_of_undo(scope: Scope, error: Exception) -> None:
 def forget_behind_result(scope: Scope) -> None:
     """Let a retry repeat the failed calls of a tool whose error a framework has turned into a result."""
     notes, failures = scope.run.replay.notes, scope.failures
-    forgotten = failures.forgotten_by(error := Exception())  # Any error of the tool's own code has this effect.
-    forgotten = unless_handled(scope, error, forgotten)
+    forgotten = failures.forgotten_by(Exception())  # Any error of the tool's own code has this effect.
+    forgotten = scope.run.replay.journal.without_handled(scope, forgotten)
     failed = [note for failure in forgotten for note in failure.notes]
     has_fallback = fallback_among(failed) or any(map(failures.has_work_after, forgotten))
     if has_fallback and not notes.get(BEGUN, key := _fallback_key(scope)):

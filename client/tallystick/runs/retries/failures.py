@@ -7,13 +7,14 @@
 
 The same holds for an attempt at a step that calls steps. But a fallback must not happen beside the call that it has
 replaced, so a failure stays if its handler has done work, and a later error has come from there or from further on.
-So does the failure of a call that was running beside the replaced one. See also `handled_failures.py`.
+So does the failure of a call that was running beside the replaced one.
 An attempt that is cancelled, as by a failed sibling, forgets the failures that no call followed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -40,8 +41,6 @@ FALLBACK_IN: Final = "fallback_in"
 _TASKS_OF_HANDLERS: Final = 1000
 """A scope remembers this many of the newest tasks that `except` and `finally` blocks have started."""
 
-_FALLBACKS: Final = 100
-"""A failed run remembers this many of its newest fallbacks."""
 
 type _ByError = dict[int, tuple[BaseException | None, int, str]]
 
@@ -111,8 +110,6 @@ class Failures:
         """The number and name of the last call that was made while each exception, or none, was being handled."""
         self._last_effects: _ByError = {}
         """The same for the last effect that has finished, with the number of calls that had begun by then."""
-        self._in_handlers: deque[tuple[Exception, str]] = deque(maxlen=_FALLBACKS)
-        """The names of the newest effects in handlers, each with the error that was being handled."""
         self._last_steps: _ByError = {}
         """The same for the last step that has begun or got its stored outcome, with or without a key."""
         self._tasks_of_handlers: deque[tuple[BaseException, int]] = deque(maxlen=_TASKS_OF_HANDLERS)
@@ -147,11 +144,6 @@ class Failures:
         """Whether a piece of work has happened, or may have."""
         return bool(self._work)
 
-    @property
-    def has_replayed(self) -> bool:
-        """Whether the code has got a failure that an earlier execution has stored."""
-        return any(each.stored_seq for each in self._raised)
-
     def effect_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that an effect has ended, in this scope or in one of its steps."""
         label, handling = call.label, self.own(call.caller.handling)
@@ -159,8 +151,6 @@ class Failures:
             # A step with `state` is an effect too, but its change is never in doubt.
             takes_key = call.step is None or call.step.step.takes_key
             self.has_keyed_effect |= takes_key or call.caller.scope.run.replay.reads_key(label)
-        if isinstance(handling, Exception) and call.caller.scope.failures is self:
-            self._in_handlers.append((handling, call.name))
         if error is None and handling is None:
             self._passed = len(self._raised)
         elif error is None and handling is not None:
@@ -217,19 +207,6 @@ class Failures:
                 found[kind] = labels[0]
         return found
 
-    def fallbacks(self, error: BaseException, repeated: Iterable[Failure]) -> list[str]:
-        """Return the names of the scope's own effects in the handlers that a retry after this error enters again.
-
-        Args:
-            repeated: the failures whose calls that retry repeats. It raises the others again.
-        """
-        chain, ending = {id(each) for each in self.chain(error)}, set(repeated)
-        return [
-            name
-            for handled, name in self._in_handlers
-            if id(handled) not in chain or (self.is_of_calls(handled) and ending.isdisjoint(self._members_of(handled)))
-        ]
-
     def add(self, error: BaseException, notes: list[Note], *, is_waiting: bool, call: Call | None = None) -> None:
         """Record the failure of a call."""
         calls, work = (self._calls, call.number if call else self._calls), (self._work_begun, self._last_work)
@@ -252,6 +229,13 @@ class Failures:
         if self._matching(error):
             return True
         return isinstance(error, BaseExceptionGroup) and all(map(self.is_of_calls, error.exceptions))
+
+    def is_own_error(self, error: BaseException | None) -> bool:
+        """Return whether the code itself has raised an error, so that nothing stored makes a replay raise it again."""
+        # AnyIO's streams and locks do their ordinary waiting in an `except WouldBlock` block.
+        if error is not None and type(error) is getattr(sys.modules.get("anyio"), "WouldBlock", None):
+            error = error.__context__
+        return isinstance(error := self.own(error), Exception) and not (self.is_of_calls(error) or is_timeout(error))
 
     def is_replayed(self, error: BaseException) -> bool:
         """Return whether an error is, or has come from, a failure that an earlier execution has stored."""
@@ -392,11 +376,15 @@ def replaces_cancel(error: BaseException, cancels: type[BaseException] | UnionTy
     seen: set[int] = set()  # Code can set the context of an error to itself.
     while (context := error.__context__) is not None and id(error) not in seen:
         if isinstance(context, cancels):
-            is_timeout = isinstance(error, TimeoutError) and error.__cause__ is context
-            return not (is_timeout or isinstance(error, BaseExceptionGroup))
+            return not ((is_timeout(error) and error.__cause__ is context) or isinstance(error, BaseExceptionGroup))
         seen.add(id(error))
         error = context
     return False
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Return whether an error is that of `asyncio.timeout` or `wait_for`."""
+    return isinstance(error, TimeoutError) and isinstance(error.__cause__, asyncio.CancelledError)
 
 
 def only_wraps(error: BaseException) -> bool:

@@ -13,9 +13,10 @@ from typing import Final, NamedTuple, cast
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
+from tallystick.runs.history import RunHistory, StoredCall
 from tallystick.runs.identity import IN_LOOP
 from tallystick.runs.notes import CLAIM, Notes
-from tallystick.runs.stored_calls import StoredCall, StoredCalls
+from tallystick.runs.scope import Scope
 
 CLAIM_LABEL: Final = "agent.claim"
 
@@ -34,7 +35,7 @@ class _Loss(NamedTuple):
 class LostTasks:
     """The tasks that one execution has found to be lost. A claim is known by the digest of its call's name."""
 
-    def __init__(self, stored: StoredCalls, notes: Notes) -> None:
+    def __init__(self, stored: RunHistory, notes: Notes) -> None:
         self._stored, self._notes = stored, notes
         self._losses: list[_Loss] = []
         self._last_claim_seq = 0.0
@@ -44,11 +45,12 @@ class LostTasks:
     def __bool__(self) -> bool:
         return bool(self._losses)
 
-    def add(self, task: str, claim: str) -> None:
+    def add(self, scope: Scope, task: str, claim: str) -> None:
         """Record that the run has lost the task of a claim."""
         note = self._notes.get(CLAIM, key := digest_of([claim, "lost"])) or self._notes.add(CLAIM, key, {})
         self._losses.append(loss := _Loss(task, self._claim_seqs.get(claim, math.inf), note.seq or math.inf))
         self._turns.update((digest_of([task, count]), loss) for count in range(_TURNS))
+        scope.run.replay.journal.make_spare(scope, loss.claimed_seq, loss.lost_seq)
 
     def includes(self, stored: StoredCall) -> bool:
         """Return whether a call belongs to a turn that was made under a lost claim, with its task as the key."""

@@ -7,7 +7,7 @@ it, since only the later work makes that call. A stored call belongs to later wo
 2. it came before that end, and the code has made another call than that end after it; or
 3. the caller is a parallel task that has just made up for its failed call, and so can't have made that call before.
 
-Changed code can look the same. So a strict run is held until a person says what the call is, and any other run warns.
+Changed code can look the same. So the run is held until a person says what the call is.
 """
 
 from __future__ import annotations
@@ -15,20 +15,18 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, cast
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.changes.candidates import OF_ADAPTERS
-from tallystick.runs.changes.divergence import Decision
+from tallystick._model.divergence import Divergence
+from tallystick.runs.history import StoredCall
 from tallystick.runs.identity import LIMIT, READS, SLEEP, call_name, call_parts
+from tallystick.runs.labels import OF_ADAPTERS
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
-from tallystick.runs.scope import outside_runs
-from tallystick.runs.stored_calls import StoredCall
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call
-    from tallystick.runs.replay import Control
 
 _NOT_OF_ITEMS: Final = READS | {SLEEP, "agent.now"}
 """Within a gap, it does no harm if the next item makes these again. `AfterError` warns about stale reads."""
@@ -98,7 +96,11 @@ class SkippedWork:
         listing = self._listing_of.get(id_of(call.digest, count))
         stored = replay.stored.get(call_name(scope.run.name, call.label, call.digest, count))
         if not (
-            listing and stored and is_of_item and is_only_counted(call) and replay.origins.has_count(call.digest, 2)
+            listing
+            and stored
+            and is_of_item
+            and is_only_counted(call)
+            and replay.stored.find(call_name(scope.run.name, call.label, call.digest, 2))
         ):
             return 0
         is_own = await self._repeats(call, stored, _decision_key(listing))
@@ -139,10 +141,10 @@ class SkippedWork:
         """Return whether a person has said that such calls are new ones."""
         if decided := self._notes.get(AFTER_ERROR, key):
             return bool(decided.value["repeats"])
-        if decision := await self._decide(call, stored, key, "all such calls of this retry"):
-            self._notes.replace(AFTER_ERROR, key, {"repeats": not decision.keeps}, [decision.hold])
-            await self._notes.write()
-        return bool(decision and not decision.keeps)
+        repeats = await _is_new(call, stored, key, "all such calls of this retry")
+        self._notes.replace(AFTER_ERROR, key, {"repeats": repeats})
+        await self._notes.write()
+        return repeats
 
     async def _is_own_in_gap(self, call: Call, stored: StoredCall, gap: _Gap) -> bool:
         note = self._notes.get(AFTER_ERROR, gap.key)
@@ -165,35 +167,24 @@ class SkippedWork:
         await self._ask_about_gap(call, taken[0], gap, doubted)
 
     async def _ask_about_gap(self, call: Call, stored: StoredCall, gap: _Gap, doubted: int) -> None:
-        if decision := await self._decide(call, stored, digest_of([gap.key, doubted]), "this item"):
-            granted = gap.own_calls if decision.keeps else doubted
-            self._notes.replace(AFTER_ERROR, gap.key, {"granted": granted, "doubted": granted}, [decision.hold])
-            if decision.keeps:
-                self._notes.replace(AFTER_ERROR, gap.decision_key, {"repeats": False})
-            await self._notes.write()
+        repeats = await _is_new(call, stored, digest_of([gap.key, doubted]), "this item")
+        granted = doubted if repeats else gap.own_calls
+        self._notes.replace(AFTER_ERROR, gap.key, {"granted": granted, "doubted": granted})
+        if not repeats:
+            self._notes.replace(AFTER_ERROR, gap.decision_key, {"repeats": False})
+        await self._notes.write()
 
-    async def _decide(self, call: Call, stored: StoredCall, key: str, extent: str) -> Decision | None:
-        """Return a person's decision, or hold the run. Warn and return None if the run can't be held."""
-        scope = call.caller.scope
-        replay = scope.run.replay
-        problem = (
-            f"it calls {stored.label} before it has reached the work that followed its error, and an equal call is "
-            "stored for that work, such as the next item of a list"
-        )
-        advice = f"Unless a deploy has changed the calls there, this is a different call. You decide for {extent}"
-        # Without a step or an effect, the hold offers no other stored call.
-        held = replace(call, label=stored.label, name=key, key=key, step=None, effect="", once_per=None)
-        decide = None if replay.before_cancel else replay.divergence.decide
-        async with cast("Control", replay.control).calling(scope):
-            with outside_runs():
-                if decide and (decision := await decide(held, [stored], f"{problem}. {advice}")):
-                    return decision
-                self._notes.warn(
-                    f"a retried run may have mixed up its items: {problem}. The call has got that outcome. Check the "
-                    "items, and pass each item to its calls as an argument or as their key"
-                )
-                await self._notes.write()
-        return None
+
+async def _is_new(call: Call, stored: StoredCall, key: str, extent: str) -> bool:
+    """Return whether a person has said that a call is another one than the stored one. Hold the run until then."""
+    scope, label = call.caller.scope, stored.label
+    message = (
+        f"The retry calls {label} before it has reached the work that followed its error, and an equal call is stored "
+        f"for that work, such as the next item of a list. Unless a deploy has changed the calls there, choose "
+        f"`repeat`, which makes a new call for {extent}."
+    )
+    doubt = Divergence("skipped_work", message, label, label)
+    return await scope.run.replay.journal.confirm(scope, key, doubt, ("repeat", "keep")) == "repeat"
 
 
 def _decision_key(listing: Note) -> str:
@@ -209,9 +200,9 @@ def id_of(digest: str, count: int) -> str:
 def is_only_counted(call: Call) -> bool:
     """Return whether nothing but its count distinguishes a call from others that may mean something else."""
     scope = call.caller.scope
-    if scope.asked_done or call.once_per is not None:
+    if call.once_per is not None:
         return False
     if call.step:
         return not call.step.step.identified_by
     has_own_rules = call.label == LIMIT or call.label.startswith(OF_ADAPTERS)
-    return not has_own_rules and (call.digest, call.caller.made_for) not in scope.open_questions
+    return not has_own_rules and call.digest not in scope.open_questions

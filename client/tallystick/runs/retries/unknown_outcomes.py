@@ -13,8 +13,8 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program
 from tallystick.runs.current import FRAMEWORK_LOOPS
+from tallystick.runs.labels import is_of_program
 from tallystick.runs.notes import BEGUN, Note, Notes
 
 _FIELD: Final = "unknown_outcome"

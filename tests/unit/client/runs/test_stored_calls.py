@@ -2,11 +2,11 @@
 
 from types import SimpleNamespace
 
-from tallystick.runs.equal_calls import Origin
+from tallystick.runs.origin import Origin
 from tallystick.runs.identity import call_name
 from tallystick.runs.log import EarlierStep
 from tallystick.runs.scope import Caller, Scope
-from tallystick.runs.stored_calls import StoredCalls
+from tallystick.runs.history import StoredCalls
 
 
 def inside(outer, *names):

@@ -1,12 +1,13 @@
-"""Hold a strict run before it acts on an agent's context or a variable that lacks the change of a skipped tool."""
+"""Hold a run before it acts on an agent's context or a variable that lacks the change of a skipped tool."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from tallystick._model.digests import digest_of
+from tallystick._model.divergence import Divergence
 from tallystick.runs.call import Call
-from tallystick.runs.changes.candidates import is_of_program, is_write
+from tallystick.runs.labels import is_of_program, is_write
 
 if TYPE_CHECKING:
     from tallystick.runs.replay import Replay
@@ -43,7 +44,7 @@ class LostChanges:
     async def check_effect(self, call: Call) -> None:
         """Before one of the workflow's own effects, check the context of its last turn, which it may have read."""
         scope = call.caller.scope
-        is_cleanup = call.caller.handling is not None or self._replay.before_cancel
+        is_cleanup = call.caller.handling is not None
         if not self.concerns(self._of_last_turn) or scope.inside or is_cleanup:
             return
         if is_of_program(scope, call.label) or is_write(call.label):
@@ -58,9 +59,9 @@ class LostChanges:
             await self._confirm(call, skipped, f"although {variable} lacks what {skipped} had changed in it")
 
     async def _confirm(self, call: Call, skipped: str, what: str) -> None:
-        problem = (
-            f"it calls {call.label} {what}. For later runs, return such data or write it to the state, and give a "
-            "cache a name that begins with an underscore"
+        message = (
+            f"The code calls {call.label} {what}. For later runs, return such data or write it to the state, and give "
+            "a cache a name that begins with an underscore. Cancel this run, or choose `repeat` to continue without it."
         )
         key = digest_of(["tallystick_changed_context", skipped])
-        await self._replay.divergence.confirm(call, key, problem, "Cancel this run")
+        await self._replay.journal.confirm(call.caller.scope, key, Divergence("lost_change", message, call.label))

@@ -23,12 +23,12 @@ from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
-from tallystick.runs.equal_calls import Origins
+from tallystick.runs.history import RunHistory
 from tallystick.runs.identity import CHILD, call_digest, call_name, call_parts, once_name
+from tallystick.runs.lasting import once_classes
 from tallystick.runs.log import RunLog
 from tallystick.runs.lookalikes import class_mark
 from tallystick.runs.step_function import StepCall, StepFunction
-from tallystick.runs.stored_calls import StoredCall, StoredCalls
 
 FORMER_CALLS: Final = 4096
 """Maximum number of combinations of optional parameters and fields that a replay leaves out to find a stored call."""
@@ -68,66 +68,53 @@ class Values(NamedTuple):
     is_sent: bool = True
 
 
-async def find_former(call: Call, run: str, stored: StoredCalls, origins: Origins) -> StoredCall | None:
-    """Return the first call that earlier code stored for this one, and that nobody has asked for yet."""
+async def take_former(call: Call, run: str, stored: RunHistory) -> None:
+    """Give a counted call that isn't stored the digest and the count that earlier code has stored for it, if any."""
     scope = call.caller.scope
-    # After `done()` the counts say nothing about the order, so a former call comes first.
-    is_stored = not scope.asked_done and call_name(run, call.label, call.digest, call.count) in stored.by_name
-    if is_stored or not (stored.may_have_unasked(scope, call.label) and _may_have_changed(call)):
-        return None
-    if not (unasked := await stored.unasked(scope, call.label)):
-        return None
-    others = {call_parts(each.name)[1] for each in unasked} - {call.digest}
-    if not (others and (digests := _former_digests(call, others))):
-        return None
-    former = await _take(call, digests, stored, origins)
-    if former and call.values and call.values.is_sent:
-        _remove(digests[call_parts(former.name)[1]])
-    return former
+    if stored.find(call_name(run, call.label, call.digest, call.count)):
+        return
+    if not (others := {call_parts(each.name)[1] for each in stored.unasked(scope, call.label)} - {call.digest}):
+        return
+    is_sent = call.values is not None and call.values.is_sent
+    digests = _former_digests(call, others) if _may_have_changed(call) else {}
+    if await _take(call, digests, stored):
+        if is_sent:
+            _remove(digests[call.digest])
+        return
+    spellings = _spellings(call, others)
+    if await _take(call, {digest: {} for digest in spellings}, stored) and is_sent:
+        _respell(spellings[call.digest])
 
 
-async def find_respelled(call: Call, run: str, stored: StoredCalls, origins: Origins) -> StoredCall | None:
-    """Do the same as `find_former` for a call that was stored with 40 in place of 40.0, or the other way round."""
-    scope = call.caller.scope
-    is_stored = call_name(run, call.label, call.digest, call.count) in stored.by_name
-    if is_stored or not stored.may_have_unasked(scope, call.label):
-        return None
+def _spellings(call: Call, stored: Collection[str]) -> dict[str, list[_Number]]:
+    """Return those of the stored digests that the call has with 40 in place of 40.0, or the other way round."""
     found: dict[str, list[_Number]] = {}
     for arguments, _, digest_now in _forms(call):
         for numbers in _numbers_to_respell(arguments):
             _respell(numbers)
             digest = digest_now()
             _respell(numbers)
-            if digest != call.digest and digest in stored.digests:
+            if digest in stored:
                 found.setdefault(digest, numbers)
-    former = await _take(call, {digest: {} for digest in found}, stored, origins) if found else None
-    if former and call.values and call.values.is_sent:
-        _respell(found[call_parts(former.name)[1]])
-    return former
+    return found
 
 
-async def _take(call: Call, digests: dict[str, _Defaults], stored: StoredCalls, origins: Origins) -> StoredCall | None:
-    """Return the first unasked call that has one of these digests and fits this call, and take its count."""
-    scope = call.caller.scope
+async def _take(call: Call, digests: dict[str, _Defaults], stored: RunHistory) -> bool:
+    """Let a call take the first unasked one that has one of these digests and fits it. Return False without one."""
+    if not digests:
+        return False
     await asyncio.sleep(0)  # A parallel call with just those arguments has the better right.
-    wanted, unasked = call.caller.wanted(call.twins), await stored.unasked(scope, call.label)
-    fitting = [each for each in unasked if call_parts(each.name)[1] in digests and wanted.fits(each.origin)]
-    fitting = [
-        each for each in fitting if has_classes(each.origin.classes, _classes(digests[call_parts(each.name)[1]]))
-    ]
     # An effect key must not be used with other content. A plain child has no key, and continues its former run.
-    if call.values and not call.values.is_sent and not call.label.startswith(CHILD):
-        fitting = [each for each in fitting if each.step and each.step.is_completed]
-    fitting.sort(key=lambda each: (each.origin.made_for != wanted.asked, each.seq))
-    for digest in dict.fromkeys(call_parts(each.name)[1] for each in fitting):
-        counts = {call_parts(each.name)[2]: each for each in fitting if call_parts(each.name)[1] == digest}
-        if scope.asked_done:  # It gets the count that it would have got in the earlier code.
-            count = await scope.counts.choose(digest, wanted, origins, call.label, is_effect=bool(call.effect))
-        else:
-            scope.counts.take_if_free(digest, count := min(counts))
-        if count in counts:
-            return counts[count]
-    return None
+    needs_result = call.values and not call.values.is_sent and not call.label.startswith(CHILD)
+    for each in stored.unasked(call.caller.scope, call.label):
+        digest = call_parts(each.name)[1]
+        if digest not in digests or each.origin.module in call.twins:
+            continue
+        has_result = each.step is not None and each.step.is_completed
+        if has_classes(each.origin.classes, _classes(digests[digest])) and (has_result or not needs_result):
+            call.digest, call.count = digest, call.caller.scope.counts.next(digest)
+            return True
+    return False
 
 
 def former_runs(values: object, arguments: JSON, identity: Callable[[JSON], str]) -> dict[str, set[str]]:
@@ -140,7 +127,7 @@ def former_runs(values: object, arguments: JSON, identity: Callable[[JSON], str]
     return found
 
 
-async def former_once_name(step: StepFunction, values: Sequence[object], log: RunLog, origins: Origins) -> str | None:
+async def former_once_name(step: StepFunction, values: Sequence[object], log: RunLog) -> str | None:
     """Return the name under which a step with `once_per` was begun before a class gained optional fields, if any."""
     own, converted = step.once_name(values), argument_json(values)
     formers = former_runs(values, converted, lambda each: once_name(step.label, cast("list[JSON]", each)))
@@ -150,7 +137,7 @@ async def former_once_name(step: StepFunction, values: Sequence[object], log: Ru
         if name[:-1] in used and (found := await log.find(name)):
             if name == own:
                 return None
-            if has_classes(await origins.once_classes(found), formers[name]):
+            if has_classes(await once_classes(log, found), formers[name]):
                 return name
     return None
 

@@ -1,0 +1,37 @@
+"""Why a run is held."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Divergence:
+    """How the code differs from the history of a run that is held. `str()` gives the message.
+
+    Example:
+        async for held in client.runs(status="held"):
+            print(held.divergence.code, held.divergence.remedy)
+
+    Attributes:
+        code: The kind of difference. It is "changed_arguments" if a stored call is made with other arguments,
+            "renamed_step" if a step seems to have another name, "new_call" if the code makes a call that the run
+            hasn't made there, and "missing_call" if it skips a stored one. With "new_error", the code has raised an
+            error before it had repeated the history. With "retried_call", a retry makes a call that resembles one from
+            after the error. Any other code names a doubt that only the message explains.
+        message: What differs, in at most three sentences. It ends with `remedy`.
+        new_call: The function that the code calls now, such as "shop.pay"; or "" if it has ended.
+        stored_call: The function that the run has called at that place; or "".
+        arguments: The names of the arguments that differ, as far as they are known.
+        remedy: The line of code that would let the run continue; or "" if there is none.
+    """
+
+    code: str
+    message: str
+    new_call: str = ""
+    stored_call: str = ""
+    arguments: tuple[str, ...] = ()
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        return self.message

@@ -1,0 +1,463 @@
+"""The rule of replay: a run does nothing new until it has repeated its history, and is held if it can't.
+
+1. A call gets its stored outcome only after the code has repeated every call that began before that outcome was stored.
+2. Whatever has no stored outcome comes after the whole history: a new call, an unfinished one, an open wait, a new
+   cancel, and the end of the function.
+3. If the code comes to rest while any of them waits, the run is held. A plain run raises `Conflict` instead.
+
+The rule applies to each scope by itself: to the run's own code, and to each attempt at a step, a tool or a graph's
+task. The calls inside a finished step are never needed.
+
+Some stored calls are spare: those that have followed an error which is being retried, and those whose scope isn't
+known. The code may leave them out, but a new call of the same function waits until they have been repeated. A call
+that the code has cut off becomes spare if the code comes to rest before it.
+
+Whether a call may proceed follows from the stored calls alone. `rest.py` only decides when a hold is declared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import math
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NoReturn, cast
+
+from tallystick._model.digests import digest_of
+from tallystick._model.divergence import Divergence
+from tallystick.errors import Conflict, Reason
+from tallystick.runs import divergence, rest
+from tallystick.runs.call import Call
+from tallystick.runs.decisions import Decision, Decisions
+from tallystick.runs.divergence import Difference
+from tallystick.runs.earlier_releases import UNRECORDED, EarlierRelease
+from tallystick.runs.history import THIS_EXECUTION, StoredCall
+from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, stored_label
+from tallystick.runs.notes import BEGUN, CUT, DECIDED, FAILURE, OPENED, PATCH, Note
+from tallystick.runs.origin import OWN_ERROR, Origin
+from tallystick.runs.retries.failures import Failure
+from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
+from tallystick.runs.tracebacks import described
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Replay
+
+_FIRST_LOOK_S: Final = 0.005
+_LOOK_AGAIN_S: Final = 0.25
+
+
+@dataclass(order=True, slots=True)
+class _Waiter:
+    """A call, a cancel or an end that waits for the stored calls before a seq, or for one spare call."""
+
+    seq: float
+    number: int
+    released: asyncio.Future[bool] = field(compare=False)
+    call: Call | None = field(compare=False)
+    spare: StoredCall | None = field(compare=False, default=None)
+    error: BaseException | None = field(compare=False, default=None)
+
+    def release(self, *, has_turn: bool = True) -> None:
+        if not self.released.done():
+            self.released.set_result(has_turn)
+
+
+class Cursor:
+    """How far the code of one scope has come in its history.
+
+    Attributes:
+        required: the calls that it has yet to repeat, the newest first.
+        next_seq: where the last of those began, or infinity. Any thread may read this.
+        spare: by their labels, the spare calls that a new one must not replace.
+        moved_s: when the code last made a call, by the clock of the event loop.
+        keeps_order: false once stored outcomes no longer wait, because tasks compete for locks.
+    """
+
+    def __init__(self) -> None:
+        self.required: list[StoredCall] = []
+        self.next_seq: float = math.inf
+        self.spare: Final[dict[str, list[StoredCall]]] = defaultdict(list)
+        self.queue: list[_Waiter] = []
+        self.behind_spare: Final[list[_Waiter]] = []
+        self.waiter_count = 0
+        self.watcher: asyncio.Task[None] | None = None
+        self.moved_s = 0.0
+        self.keeps_order = True
+
+    def waiters(self) -> list[_Waiter]:
+        return sorted(each for each in (*self.queue, *self.behind_spare) if not each.released.done())
+
+
+class Journal:
+    """Applies the rule to one execution of a run.
+
+    Attributes:
+        hold: holds a workflow's run, and raises once that is suspended.
+        refusal: what all calls raise once the run is held.
+        earlier_release: reads what a release before 0.5.0 has stored of the run.
+    """
+
+    def __init__(self, replay: Replay) -> None:
+        self.decisions: Final = Decisions()
+        self.hold: Callable[[Scope, Difference], Awaitable[NoReturn]] = _refuse
+        self.refusal: BaseException | None = None
+        self.earlier_release: EarlierRelease | None = None
+        self._replay, self._history, self._notes = replay, replay.stored, replay.notes
+        self._failures: dict[str, list[tuple[Note, str, int]]] = defaultdict(list)
+        """By the id of a scope, the note of each failure in it, with the name of its call and its place in time."""
+        self._resting: set[Call] = set()
+        self._numbers = itertools.count()
+
+    def load(self, notes: Sequence[Note]) -> None:
+        """Take all notes of earlier executions, once the history is loaded."""
+        replay = self._replay
+        self.earlier_release = earlier = EarlierRelease(
+            replay.run_name, self._history, self._notes, notes, replay.retries
+        )
+        self.decisions.add(earlier.decisions)
+        self.decisions.add(cast("Decision", each.value) for each in self._notes.of_kind(DECIDED))
+        for note in notes:
+            if note.kind in (FAILURE, CUT):
+                name = note.value.get("call") or earlier.names[note.name]
+                self._failures[Origin.of(note.value["origin"]).scope_id].append((note, name, note.seq))
+
+    # What the code has to repeat
+
+    def cursor(self, scope: Scope) -> Cursor:
+        """Return the cursor of a scope. It is made when the code first needs it, after a retry has reopened errors."""
+        if scope.cursor is not None:
+            return scope.cursor
+        cursor = scope.cursor = Cursor()
+        notes, ids = self._notes, {scope.id, scope.first_id}
+        failures = (each for scope_id in ids for each in self._failures.get(scope_id, ()))
+        reopened = {name: seq for note, name, seq in failures if notes.get(note.kind, note.key) is not note}
+        retried_since = min((seq for seq in reopened.values() if seq >= THIS_EXECUTION), default=math.inf)
+        may_be_retried = bool(scope.inside or self._replay.retries or not scope.run.workflow)
+        for each in (each for scope_id in ids for each in self._history.in_scope(scope_id)):
+            if each.id in self.decisions.drop or each.label == LIMIT:
+                continue
+            has_failed = self._is_reopened(each, has_failed=each.name in reopened)
+            follows_error = each.seq > retried_since or notes.follows_retried_failure(each.seq)
+            if has_failed or (may_be_retried and each.origin.in_handler == OWN_ERROR):
+                self._add_spare(cursor, each, is_harmless=True)
+            elif follows_error or each.is_unplaced:
+                self._add_spare(cursor, each, is_harmless=bool(each.origin.in_handler or self._cut_of(each.name)))
+            else:
+                cursor.required.append(each)
+        cursor.required.sort(key=lambda each: -each.seq)
+        self.advance(scope)
+        return cursor
+
+    def _is_reopened(self, call: StoredCall, *, has_failed: bool) -> bool:
+        """Return whether a retry has withdrawn a call's error. A question is still open after its timeout."""
+        if call.is_lasting and call.step:
+            return not call.step.is_completed and (has_failed or self._notes.precedes_retry(call.seq))
+        return has_failed and call.label != ASK and not self._replay.has_result(call.name)
+
+    def _add_spare(self, cursor: Cursor, call: StoredCall, *, is_harmless: bool) -> None:
+        """A call that has failed, was cut off or has handled an error may be replaced, unless it is an effect."""
+        is_effect = call.origin.effect or self._replay.reads_key(call.label) or self._history.in_scope(call.id)
+        if is_effect or not is_harmless:
+            cursor.spare[call.label].append(call)
+
+    def make_spare(self, scope: Scope, first_seq: float, last_seq: float) -> None:
+        """Let the code leave out the calls that began between two seqs, since their work has gone to someone else."""
+        cursor = self.cursor(scope)
+        for each in cursor.required:
+            if first_seq < each.seq < last_seq:
+                self._add_spare(cursor, each, is_harmless=False)
+        cursor.required = [each for each in cursor.required if not first_seq < each.seq < last_seq]
+        self.advance(scope)
+
+    def advance(self, scope: Scope) -> None:
+        """Release whatever has its turn, since the code has repeated another call."""
+        if (cursor := scope.cursor) is None:
+            return
+        required = cursor.required
+        while required and required[-1].id in scope.asked:
+            required.pop()
+        cursor.next_seq = required[-1].seq if required else math.inf
+        if cursor.waiter_count:
+            cursor.moved_s = scope.run.loop.time()
+            while cursor.queue and cursor.queue[0].seq <= cursor.next_seq:
+                heapq.heappop(cursor.queue).release()
+            for each in cursor.behind_spare:
+                if each.spare and each.spare.id in scope.asked:
+                    each.release()
+
+    def is_behind(self, scope: Scope, seq: float = math.inf) -> bool:
+        """Return whether the code has yet to repeat a call that began before a seq."""
+        return self.cursor(scope).next_seq < seq
+
+    # The rule
+
+    async def turn(self, call: Call, before_seq: float = math.inf) -> None:
+        """Return when a call may get its stored outcome, or may be made.
+
+        Args:
+            before_seq: where a cancel was stored that the call may get, so that no later call can come first.
+        """
+        scope = call.caller.scope
+        self._check_not_refused(scope)
+        if self.earlier_release:
+            for name in self.earlier_release.recognize(call):
+                scope.record_call(name)
+        cursor = self.cursor(scope)
+        if not (cursor.required or cursor.spare) or self._is_exempt(call, cursor):
+            return
+        if call.has_outcome and not self.is_cut(call.name):
+            # The threads of a pool would keep the places that the earlier calls need.
+            if cursor.keeps_order and not call.caller.is_pooled:
+                await self._wait(scope, min(call.stored_seq, before_seq), call)
+            return
+        has_waited = self.is_behind(scope, before_seq) and await self._wait(scope, before_seq, call)
+        if before_seq < math.inf:
+            return
+        while spare := self._replaced_spares(call, cursor)[:1]:
+            has_waited = await self._wait(scope, math.inf, call, spare=spare[0])
+        if has_waited or scope.order.is_busy:
+            await scope.order.settled()  # A stored outcome may yet make the code cancel it.
+
+    def _is_exempt(self, call: Call, cursor: Cursor) -> bool:
+        """Entering a limit does nothing by itself, and an earlier release may have made a read without storing it."""
+        is_unrecorded = call.label in UNRECORDED and any(each.is_old for each in cursor.required[-1:])
+        return call.label == LIMIT or is_unrecorded or digest_of(call.name) in self.decisions.allow
+
+    def _replaced_spares(self, call: Call, cursor: Cursor) -> list[StoredCall]:
+        """Return the spare calls that a new one may repeat in another form."""
+        if not (call.does_work and (spares := cursor.spare.get(label := stored_label(call.label)))):
+            return []
+        if self._history.find(call.name):
+            return []
+        cursor.spare[label] = spares = [each for each in spares if each.id not in call.caller.scope.asked]
+        names_item = bool(call.once_per or (call.step and call.step.step.identified_by))
+        # The digest in an old name may or may not be that of the identifying arguments.
+        return [each for each in spares if each.is_old and not each.origin.given] if names_item else spares
+
+    async def reach(self, scope: Scope, seq: float = math.inf, error: BaseException | None = None) -> None:
+        """Return when the code has repeated the calls before a seq, so that it may get a cancel or end.
+
+        Args:
+            error: the one with which the code has ended.
+        """
+        self._check_not_refused(scope)
+        if self.is_behind(scope, seq):
+            with scope.in_call(None):
+                await self._wait(scope, seq, None, error=error)
+
+    def _check_not_refused(self, scope: Scope) -> None:
+        """The code of a plain run can catch its `Conflict`, and must not continue in another way."""
+        if self.refusal and not scope.run.workflow:
+            raise self.refusal
+
+    async def patched(self, call: Call, name: str) -> bool:
+        """Return False if the run has passed this place with code that lacked the call. See `Agent.patched`."""
+        scope, control = call.caller.scope, self._replay.control
+        digest = digest_of([PATCHED, scope.identity, name])
+        if (note := self._notes.get(PATCH, key := digest_of([digest, scope.counts.next(digest)]))) is None:
+            async with control.calling(scope) if control else nullcontext():
+                with scope.in_call(call):
+                    is_new = not self.is_behind(scope) or await self._wait(scope, math.inf, call)
+            note = self._notes.add(PATCH, key, {"patch": name, "is_new": is_new})
+        return bool(note.value["is_new"])
+
+    async def confirm(self, scope: Scope, key: str, doubt: Divergence, answers: Sequence[str] = ("repeat",)) -> str:
+        """Return what a person has decided about a doubt that the history can't settle. Hold the run until then."""
+        if self._notes.get(BEGUN, key):  # An earlier release has stored the decision in this form.
+            return answers[0]
+        if key not in self.decisions.answers:
+            await self.hold(scope, Difference(doubt, {each: Decision(answers={key: each}) for each in answers}))
+        return self.decisions.answers[key]
+
+    @contextmanager
+    def resting(self, call: Call) -> Iterator[None]:
+        """Within the block, a call only waits for a cancel that comes once the code has repeated more calls."""
+        self._resting.add(call)
+        try:
+            yield
+        finally:
+            self._resting.discard(call)
+
+    async def _wait(
+        self,
+        scope: Scope,
+        seq: float,
+        call: Call | None,
+        *,
+        spare: StoredCall | None = None,
+        error: BaseException | None = None,
+    ) -> bool:
+        """Return True once the stored calls have been repeated. Only `patched` gets False if they never are."""
+        cursor, loop = self.cursor(scope), scope.run.loop
+        if spare is None and seq <= cursor.next_seq:
+            return True
+        waiter = _Waiter(seq, next(self._numbers), loop.create_future(), call, spare, error)
+        if spare:
+            cursor.behind_spare.append(waiter)
+        else:
+            heapq.heappush(cursor.queue, waiter)
+        cursor.moved_s, cursor.waiter_count = loop.time(), cursor.waiter_count + 1
+        if cursor.watcher is None:
+            with outside_runs():
+                cursor.watcher = asyncio.create_task(self._watch(scope, cursor))
+        try:
+            return await waiter.released
+        finally:
+            if spare:
+                cursor.behind_spare.remove(waiter)
+            cursor.waiter_count -= 1
+            if not cursor.waiter_count and cursor.watcher:
+                cursor.watcher.cancel()
+                cursor.watcher = None
+
+    # Coming to rest
+
+    async def _watch(self, scope: Scope, cursor: Cursor) -> None:
+        """Wait for the code to come to rest, and raise what follows in all its waiting calls."""
+        try:
+            while True:
+                await self._until_at_rest(scope, cursor)
+                waiters = cursor.waiters()
+                if patches := [each for each in waiters if each.call and each.call.label == PATCHED]:
+                    for each in patches:
+                        each.release(has_turn=False)
+                elif cursor.required and self._cut_of(cursor.required[-1].name):
+                    self._add_spare(cursor, cursor.required.pop(), is_harmless=True)
+                    self.advance(scope)
+                else:
+                    await self.hold(scope, self._difference(scope, cursor, waiters))
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:  # noqa: BLE001 - the waiting calls raise it
+            self.refusal, cursor.watcher = error, None
+            for each in cursor.waiters():
+                each.released.set_exception(error)
+
+    async def _until_at_rest(self, scope: Scope, cursor: Cursor) -> None:
+        now_s, pause_s = scope.run.loop.time, _FIRST_LOOK_S
+        calm_since_s = now_s()
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _LOOK_AGAIN_S)
+            if control := self._replay.control:
+                await control.check_not_over()
+            moved_s = cursor.moved_s
+            if (patience_s := self._patience_s(scope, cursor)) >= rest.BUSY_S:
+                calm_since_s = now_s()
+            if now_s() - (moved_s if patience_s >= rest.BUSY_S else max(moved_s, calm_since_s)) >= patience_s:
+                for _ in range(WAKE_ITERATIONS):  # A task seems to wait for a moment after what it awaits has ended.
+                    await asyncio.sleep(0)
+                if cursor.moved_s == moved_s and self._patience_s(scope, cursor) <= patience_s:
+                    return
+
+    def _patience_s(self, scope: Scope, cursor: Cursor) -> float:
+        waiters, control, survey = cursor.waiters(), self._replay.control, rest.survey_of(scope)
+        if cursor.keeps_order and rest.lacks_places(scope, survey):
+            cursor.keeps_order = False
+            for each in waiters:
+                if each.call and each.call.has_outcome and not self.is_cut(each.call.name):
+                    each.release()
+        if not waiters or scope.order.is_busy or any(each.released.done() for each in waiters):
+            return math.inf
+        calls = [each.call for each in waiters if each.call] + [*self._resting.intersection(scope.calling)]
+        if max(len(scope.calling), control.open_calls(scope) if control else 0) > len(calls):
+            return rest.BUSY_S
+        cuts_s: list[float] = [cut.value["after_s"] for each in calls if (cut := self._cut_of(each.name))]
+        # An earlier release didn't store its cuts.
+        may_be_cut = any((stored := self._history.find(each.name)) and stored.is_old for each in calls)
+        patience_s = rest.patience_s(scope, survey, calls, expects_cut=bool(cuts_s), may_be_cut=may_be_cut)
+        return patience_s + max(cuts_s, default=0)
+
+    def _difference(self, scope: Scope, cursor: Cursor, waiters: Sequence[_Waiter]) -> Difference:
+        left = [each for each in reversed(cursor.required) if each.id not in scope.asked]
+        calls = [each.call for each in waiters if each.call] + [*self._resting.intersection(scope.calling)]
+        new = [each for each in calls if each.name and not (each.has_outcome or self._history.find(each.name))]
+        errors = [each.error for each in waiters] + [each.caller.handling for each in new]
+        error = next((each for each in errors if scope.failures.is_own_error(each)), None)
+        if error is not None and left and left[0].origin.in_handler != OWN_ERROR:
+            return divergence.missing_call(scope, left[0], None, described(error, self._replay.stored_path))
+        for call in new:
+            is_alone = sum(each.label == call.label for each in new) == 1
+            if same := [each for each in left if each.label == stored_label(call.label)]:
+                return divergence.changed_call(call, same, is_alone=is_alone)
+            if not left and (spares := self._replaced_spares(call, cursor)):
+                return divergence.changed_call(call, spares, is_alone=is_alone, is_retry=not spares[0].is_unplaced)
+        if new:
+            return divergence.new_call(new[0], left[0])
+        return divergence.missing_call(scope, left[0], calls[0] if calls else None, "")
+
+    # What this execution adds
+
+    def call_is_made(self, call: Call) -> None:
+        """Record a call that has had its turn."""
+        if self.is_cut(call.name):
+            self._notes.add(OPENED, _again_key(call.name), {})
+        if call.caller.handling is None:
+            call.caller.scope.last_cuts.clear()
+
+    def add_inner(self, call: Call) -> None:
+        """Record a call inside a step, since the next attempt at that step has to repeat it."""
+        history, is_lasting = self._history, call.once_per is not None
+        if not (is_lasting and call.has_outcome):  # Otherwise it may be that of another run.
+            number, origin = next(history.clock), Origin.of(call.cause)
+            made = history.add(StoredCall(call.name, stored_label(call.label), number, origin, None, is_lasting))
+            if not is_lasting:
+                history.by_name.setdefault(call.name, made)
+
+    def call_has_failed(self, call: Call, note: Note) -> None:
+        """Record a new failure, or a new cut."""
+        self._failures[call.caller.scope.id].append((note, call.name, next(self._history.clock)))
+
+    def call_is_cut(self, call: Call, after_s: float) -> None:
+        """Note that the code has cancelled a call. A replay waits for the same cut, without making the call."""
+        scope = call.caller.scope
+        if (note := self._cut_of(call.name)) is None and call.is_admitted and not self.is_behind(scope):
+            note = self._notes.add(CUT, digest_of(call.name), {**call.record, "after_s": round(after_s, 3)})
+            self.call_has_failed(call, note)
+        scope.last_cuts += filter(None, [note])
+
+    def note_open(self, calls: Iterable[Call]) -> None:
+        """Note the waits among some calls in progress, since most waits store nothing until they end."""
+        records = []
+        for each in calls:
+            known = self._history.find(each.name)
+            is_stored = each.is_noted or each.has_outcome or (known is not None and known.seq < THIS_EXECUTION)
+            if each.is_admitted and each.label in EVENT_WAITS and not is_stored:
+                each.is_noted = True
+                records.append(each.record)
+        if records:
+            self._notes.add(OPENED, digest_of([each["call"] for each in records]), {"records": records})
+
+    def without_handled(self, scope: Scope, failures: Iterable[Failure]) -> list[Failure]:
+        """Leave out the failures that were followed by calls which the code has ended too early to repeat.
+
+        Such a call may be a fallback, so a retry must not make the failed call beside it.
+        """
+        last_seq = next((each.seq for each in self.cursor(scope).required if each.id not in scope.asked), 0)
+        return [each for each in failures if each.stored_seq >= last_seq]
+
+    def is_cut(self, name: str) -> bool:
+        """Return whether the code has cut a call off, and hasn't made it again since."""
+        return self._cut_of(name) is not None and self._notes.get(OPENED, _again_key(name)) is None
+
+    def _cut_of(self, name: str) -> Note | None:
+        return self._notes.get(CUT, digest_of(name)) if self._notes.has_any(CUT) else None
+
+
+def _again_key(name: str) -> str:
+    return digest_of(["again", name])
+
+
+async def _refuse(scope: Scope, difference: Difference) -> NoReturn:
+    found = difference.divergence
+    facts = {"code": found.code, "new_call": found.new_call, "stored_call": found.stored_call, "remedy": found.remedy}
+    raise Conflict(
+        f"the unfinished run of agent {scope.run.agent[1]!r} can't continue. {found.message}",
+        reason=Reason.RUN_CONFLICT,
+        metadata={**facts, "arguments": ",".join(found.arguments)},
+        advice="You can also restore the earlier code, or pass resume=False to begin again.",
+    )
