@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         BranchInfo,
         Checkpoint,
         DecidedMutation,
+        Divergence,
         LeaseInfo,
         Observed,
         Operation,
@@ -189,7 +190,13 @@ def question(found: Question) -> Record:
 def run(info: RunInfo) -> Record:
     """Convert a run in a list."""
     names = {"parent": info.parent and info.parent._asdict(), "awaited": [each._asdict() for each in info.awaited]}
-    return {**fields(info, arguments=None, result=None, error=None, warnings=None), **names}
+    record = fields(info, arguments=None, result=None, error=None, warnings=None)
+    return {**record, **names, "divergence": info.divergence and divergence(info.divergence)}
+
+
+def divergence(found: Divergence) -> Record:
+    """Convert the reason for a hold."""
+    return {**fields(found), "arguments": list(found.arguments)}
 
 
 def whole_run(info: RunInfo) -> Record:

@@ -16,6 +16,12 @@ ANSWERED_SEQ: Final = 2
 YES_AND_NO: Final = "x-yes-and-no"
 """The keyword in a question's schema that has the answers for which True and False, or `yes` and `no`, stand."""
 
+NEEDS_ID: Final = "x-needs-id"
+"""The keyword in the schema of a later hold. A decision must name such a hold, or one sent twice would decide it."""
+
+DIVERGENCE: Final = "x-divergence"
+"""The keyword in the schema of a hold that has the fields of its `Divergence`."""
+
 _PART_CHARS: Final = 8
 _HOLD: Final = re.compile(r"[0-9a-f]{8}\.held\.[0-9a-f]{8}")
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, cast
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
-from tallystick._model.question_names import is_hold
+from tallystick._model.question_names import NEEDS_ID, is_hold
 from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
@@ -32,7 +32,7 @@ from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
-from tallystick.workflows.hold import NEEDS_ID, resolve_command
+from tallystick.workflows.hold import resolve_command
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (

@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.question_names import id_of_hold
+from tallystick._model.question_names import DIVERGENCE, NEEDS_ID, id_of_hold
 from tallystick._model.shaped import without_shape
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Difference
@@ -31,12 +31,6 @@ from tallystick.workflows.waits import Waits
 
 HOLD_S: Final = 300.0
 """A held run is replayed again after this long, in case its code has changed. A hold inside a step has no timer."""
-
-NEEDS_ID: Final = "x-needs-id"
-"""The keyword in the schema of a later hold. A decision must name such a hold, or one sent twice would decide it."""
-
-DIVERGENCE: Final = "x-divergence"
-"""The keyword in the schema of a hold that has the fields of its `Divergence`."""
 
 _KEY: Final = digest_of(HELD)
 _HAD_DECISION: Final = digest_of("had a decision")

@@ -8,13 +8,14 @@ import logging
 import math
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
+from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text, to_time
 from tallystick._model.log import Consistency
-from tallystick._model.question_names import is_hold
+from tallystick._model.question_names import DIVERGENCE, is_hold
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.call_limits import RUNS_READ
@@ -28,7 +29,7 @@ from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.notes import DIVERGED
-from tallystick.runs.questions import Questions
+from tallystick.runs.questions import Question, Questions
 from tallystick.runs.retries.failures import call_after
 from tallystick.runs.retry import mark_final
 from tallystick.runs.stored_errors import rebuilt_error, size_warning, stored_error_text
@@ -323,9 +324,10 @@ class WorkflowStore:
     async def info(self, run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
         """Convert a run, without its arguments and result. The detail of a held run is the text of its question."""
         info = run_info(run, now_unix_ms, is_paused=is_paused)
-        for held in () if is_paused else filter(is_hold, run.questions):
+        if info.is_held:
             with suppress(NotFound):  # The hold has just ended.
-                return replace(info, detail=str((await self.questions.get(run.agent, held)).value))
+                found = _divergence(await self.questions.get(run.agent, info.hold))
+                return replace(info, detail=info.detail if is_paused else found.message, divergence=found)
         if info.status is RunStatus.WAITING and run.due_unix_ms > now_unix_ms and not (is_paused or run.has_no_delays):
             with suppress(Refused):  # The caller may have no right to read steps.
                 return replace(info, detail=await self._why_delayed(run) or info.detail)
@@ -541,6 +543,14 @@ def unix_ms_of(field: str, time: datetime) -> int:
     if time.utcoffset() is None:
         raise Invalid(f"{field} needs a time zone, since workers may be in another one", metadata={"field": field})
     return max(1, math.ceil(time.timestamp() * 1000))
+
+
+def _divergence(hold: Question) -> Divergence:
+    """Return what the question of a hold says. Releases up to 0.4.0 have stored only its text."""
+    if (facts := cast("dict[str, Any]", hold.response_schema).get(DIVERGENCE)) is None:
+        return Divergence("earlier_release", str(hold.value))
+    known = {each.name: facts[each.name] for each in fields(Divergence)}
+    return Divergence(**known | {"arguments": tuple(facts["arguments"])})
 
 
 def _past_unix_ms(field: str, time: datetime | timedelta | None, now_unix_ms: int) -> int:

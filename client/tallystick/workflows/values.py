@@ -89,6 +89,7 @@ class RunInfo:
         error: the class and message of the error of a run that has failed.
         warnings: say where a replay has repeated an effect or skipped a cleanup, why a long wait has kept its
             worker, and which figures of its budget the run has never reported. `Client.runs` leaves them out.
+        divergence: how the code differs from the history of a run that is held; otherwise None.
     """
 
     agent: str
@@ -116,10 +117,11 @@ class RunInfo:
     result: JSON = None
     error: str = ""
     warnings: tuple[str, ...] = ()
+    divergence: Divergence | None = None
 
     @property
     def is_held(self) -> bool:
-        """Whether the run is strict, and waits for `RunHandle.resolve` because its replay would repeat an effect."""
+        """Whether the code differs from the run's history, so that it waits for other code or `RunHandle.resolve`."""
         return bool(self.hold)
 
     @property
