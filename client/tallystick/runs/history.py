@@ -130,6 +130,11 @@ class RunHistory:
             self._by_scope[call.origin.scope_id].append(call)
         return found
 
+    def remove(self, call: StoredCall) -> None:
+        """Undo `add`, for a call that later attempts make unseen."""
+        if self._all.pop(call.name, None):
+            self._by_scope[call.origin.scope_id].remove(call)
+
     def get(self, name: str) -> StoredCall | None:
         """Return the call with a name, if the run has begun its step."""
         return self.by_name.get(name) or self.lasting.get(name)

@@ -37,7 +37,7 @@ from tallystick.runs.divergence import Difference
 from tallystick.runs.earlier_releases import UNRECORDED, EarlierRelease
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
 from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, stored_label
-from tallystick.runs.notes import BEGUN, CUT, DECIDED, FAILURE, OPENED, PATCH, Note
+from tallystick.runs.notes import BEGUN, CUT, DECIDED, OPENED, PATCH, Note
 from tallystick.runs.origin import OWN_ERROR, Origin
 from tallystick.runs.retries.failures import Failure
 from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
@@ -121,7 +121,7 @@ class Journal:
         self.decisions.add(earlier.decisions)
         self.decisions.add(cast("Decision", each.value) for each in self._notes.of_kind(DECIDED))
         for note in notes:
-            if note.kind in (FAILURE, CUT):
+            if note.is_failure and "origin" in note.value:
                 name = note.value.get("call") or earlier.names[note.name]
                 self._failures[Origin.of(note.value["origin"]).scope_id].append((note, name, note.seq))
 

@@ -105,6 +105,11 @@ class Note:
         """Where an earlier execution wrote it, or 0."""
         return self.step.ended_seq if self.step else 0
 
+    @property
+    def is_failure(self) -> bool:
+        """Whether it has a cut or an error, including one that an adapter stores. A retry withdraws such notes."""
+        return self.kind in (FAILURE, CUT) or (self.kind == BEGUN and "error" in self.value)
+
 
 class Notes:
     """The notes of one run."""
@@ -135,7 +140,7 @@ class Notes:
         for note in found:
             if note.name not in forgotten:
                 self._by_kind[note.kind][note.key] = note
-        failures = (note for note in found if note.kind in (FAILURE, CUT) and note.name in forgotten)
+        failures = (note for note in found if note.is_failure and note.name in forgotten)
         self._retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
         return found
 
@@ -237,7 +242,7 @@ class Notes:
         for note in notes:
             if self.get(note.kind, note.key) is note:
                 del self._by_kind[note.kind][note.key]
-                if note.kind in (FAILURE, CUT) and note.seq:
+                if note.is_failure and note.seq:
                     self._retried_failures.append((note.seq, math.inf))
             self._unwritten.pop(note, None)
             if note.was_sent:

@@ -96,7 +96,7 @@ class Scope:
         last_call_s: the time on the event loop at which one of these last began or ended.
         on_key_read: is called, on any thread, when the code reads a key that follows from the seed.
         on_call: gets each call in it and in its steps, unless those have their own. It may raise a refusal.
-        is_graph_part: it is that of a node or a tool under `run_graph`.
+        before_call: gets each call in it and in its steps before that call waits for its turn. It may raise too.
         asks_for_framework: it is that of a step in which an adapter asks for the approval of a tool call.
         follows_approval: it is that of a tool which runs again after the approval that it has asked for itself.
         blocking_agent: in a framework's tool, it returns the agent for a plain function, which runs on a thread.
@@ -110,7 +110,7 @@ class Scope:
     coroutine: object = None
     thread = 0
     on_call: Callable[[Action], None] | None = None
-    is_graph_part = False
+    before_call: Callable[[Call], None] | None = None
     asks_for_framework = False
     follows_approval = False
     clock: StepClock | None = None
@@ -173,6 +173,9 @@ class Scope:
 
     def call_begins(self, call: Call) -> None:
         """Count a call as in progress."""
+        for each in self.chain if self.inside else ():
+            if each.before_call:
+                each.before_call(call)
         self.is_parallel |= bool(self.calling)
         self.calling[call] = asyncio.current_task()
 
