@@ -699,11 +699,11 @@ class Client:
         limit_s: float = CHECK_LIMIT_S,
         progress: Callable[[int, int], object] | None = None,
     ) -> list[RunCheck]:
-        """Replay each open run with new code, and report whether deploying that code could repeat an effect.
+        """Replay each open run with new code, and report whether a worker with that code would hold it.
 
         The check calls no step, takes no lease and writes nothing, so it needs only the right `read`. The code outside
-        steps does run. Each replay stops at its first new call or open wait. With Pydantic AI and the OpenAI Agents
-        SDK, it doesn't report that a tool no longer needs an approval, since an open question still decides its call.
+        steps does run. Each replay follows a worker's rule, and stops where the run would do something new. So it
+        doesn't look into an unfinished step, tool or graph, which `RunCheck.unchecked` names.
 
         Example:
             for run in await client.check_runs(refund, remind):
@@ -713,7 +713,7 @@ class Client:
             workflows: The new code. A run whose workflow is not among them is reported as a problem.
             prefix: Check only the runs of agents whose names begin with this.
             ignore: The names of workflows whose runs are skipped, for example because another program executes them.
-            strict: Check the arguments of runs as a worker with `strict=True` does.
+            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
             limit_s: How many seconds the code of a run may take between two of its calls.
             progress: Is called after each run with the number of checked runs and the number of all. It must not block.
 

@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 import tallystick
+from tallystick.runs.scope import CURRENT
 from tallystick_node.console.paths import agent_path, overview_path
 from tests.console import demo_runs
 from tests.console.harness import HOSTILE, HOSTILE_SHOWN, on_thread
@@ -156,7 +157,8 @@ def pay_with(note, *, effect_key):
 
 @tallystick.workflow
 def reworded(agent):
-    return [pay_with(prompts[-1]), agent.receive(), agent.receive()]
+    CURRENT.get().run.warn("mind the note")
+    return [pay_with(prompts[-1]), agent.receive()]
 
 
 def test_a_run_shows_its_warning_and_a_person_decides_about_its_hold(tab, client):
@@ -167,14 +169,12 @@ def test_a_run_shows_its_warning_and_a_person_decides_about_its_hold(tab, client
         until_sync(lambda: handle.status() == "waiting")
         prompts.append("second")
         agent.send(1)
-        until_sync(lambda: handle.info().warnings and handle.status() == "waiting")
-    prompts.append("third")
-    agent.send(2)
-    with client.worker(reworded, strict=True):
         page = tab.open(agent_path(client.namespace, agent.name))
         expect(region(page, "Run")).to_contain_text("It is held")
-        expect(region(page, "Run")).to_contain_text("Warning: a run of agent reworded")
+        expect(region(page, "Run")).to_contain_text("Warning: mind the note")
         page.get_by_role("button", name="Answer reworded").click()
-        page.get_by_role("radio", name="keep").click()
+        until_sync(lambda: handle.info().divergence)
+        expect(page.get_by_role("dialog")).to_contain_text(handle.info().divergence.remedy)
+        page.get_by_role("radio", name="keep", exact=True).click()
         button(page, "Send answer").click()
-        assert handle.result(timeout_s=60) == ["second", 1, 2]
+        assert handle.result(timeout_s=60) == ["first", 1]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tallystick._model.digests import digest_of
+
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
@@ -34,5 +36,16 @@ class Divergence:
     arguments: tuple[str, ...] = ()
     remedy: str = ""
 
+    @property
+    def fingerprint(self) -> str:
+        """A short id that all runs with the same hold share. The filter `--divergence` of the CLI takes it."""
+        return digest_of([self.code, self.message, self.new_call, self.stored_call, [*self.arguments]])[:8]
+
     def __str__(self) -> str:
         return self.message
+
+
+def error_metadata(found: Divergence) -> dict[str, str]:
+    """Return the fields of a divergence as the `metadata` of a `Conflict`."""
+    facts = {"code": found.code, "new_call": found.new_call, "stored_call": found.stored_call, "remedy": found.remedy}
+    return {**facts, "arguments": ",".join(found.arguments)}

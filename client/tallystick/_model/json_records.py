@@ -191,12 +191,13 @@ def run(info: RunInfo) -> Record:
     """Convert a run in a list."""
     names = {"parent": info.parent and info.parent._asdict(), "awaited": [each._asdict() for each in info.awaited]}
     record = fields(info, arguments=None, result=None, error=None, warnings=None)
-    return {**record, **names, "divergence": info.divergence and divergence(info.divergence)}
+    hold = {"divergence": divergence(info.divergence), "resolve_commands": list(info.resolve_commands)}
+    return {**record, **names, **hold}
 
 
-def divergence(found: Divergence) -> Record:
+def divergence(found: Divergence | None) -> Record | None:
     """Convert the reason for a hold."""
-    return {**fields(found), "arguments": list(found.arguments)}
+    return found and {**fields(found), "arguments": list(found.arguments), "fingerprint": found.fingerprint}
 
 
 def whole_run(info: RunInfo) -> Record:

@@ -189,8 +189,23 @@ class RunName(TypedDict):
     id: str
 
 
+class Divergence(TypedDict):
+    """How the code differs from the history of a held run. All runs with the same hold have one `fingerprint`."""
+
+    code: str
+    message: str
+    new_call: str
+    stored_call: str
+    arguments: list[str]
+    remedy: str
+    fingerprint: str
+
+
 class RunSummary(RunName):
-    """A run in a listing. `detail` says why it is not running, and `questions` has the ids that it waits for."""
+    """A run in a listing. `detail` says why it is not running, and `questions` has the ids that it waits for.
+
+    A held run has a `divergence`, and the `resolve_commands` with which an operator can decide about it.
+    """
 
     workflow: str
     status: RunStatus
@@ -204,6 +219,8 @@ class RunSummary(RunName):
     wants_message: bool
     recoveries: int
     usage: dict[str, float]
+    divergence: Divergence | None
+    resolve_commands: list[str]
 
 
 class Run(RunSummary):

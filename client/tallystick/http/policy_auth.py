@@ -38,8 +38,10 @@ _SHOWN: Final[Mapping[Reads, tuple[str, ...]]] = {
 }
 """What users may read, and the members that they get. A new route or member stays hidden until it is added here."""
 
-_EMPTY: Final[Record] = {"detail": "", "warnings": (), "questions": (), "recoveries": 0, "usage": {}} | dict.fromkeys(
-    ("checkpoint", "parent", "arguments", "result", "error")
+_EMPTY: Final[Record] = (
+    {"detail": "", "recoveries": 0, "usage": {}}
+    | dict.fromkeys(("warnings", "questions", "resolve_commands"), ())
+    | dict.fromkeys(("checkpoint", "parent", "arguments", "result", "error", "divergence"))
 )
 """The values of hidden members that the OpenAPI document requires."""
 

@@ -92,8 +92,8 @@ async def list_runs(
 ) -> Response:
     """List the runs of an `agent`, of those with a `prefix`, or of all agents, newest first.
 
-    `status=held` selects the runs that are held until a person decides. Their own `status` is `waiting`. A page can be
-    short or empty, so continue until `next_cursor` is null.
+    `status=held` selects the runs whose history the code doesn't repeat. Their own `status` is `waiting`. A page can
+    be short or empty, so continue until `next_cursor` is null.
     """
     need = agent_or_prefix("runs", agent, prefix)
     store = await admit(request, need)
@@ -142,7 +142,7 @@ async def cancel_run(
 
 @router.post("/v1/agents/{agent}/runs/{run}/retry", status_code=204)
 async def retry_run(request: Request, agent: Name, run: Name) -> None:
-    """Queue a failed run again. It keeps the results of its steps."""
+    """Queue a failed run again, which keeps the results of its steps, or have a held run replayed."""
     store = await admit(request, Need("retry", agent, run=run))
     await auth_of(request).retry(request, store.client.agent(agent).get_run(run))
 

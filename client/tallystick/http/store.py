@@ -148,7 +148,8 @@ class Store:
         page = await self._workflows.read(lambda stub: stub.ListRuns, request)
         runs = [run for run in page.runs if has_status(run, statuses)]
         below = runs[limit - 1].number if len(runs) > limit else page.next_below
-        return [run_info(run, page.now_unix_ms, is_paused=page.is_paused) for run in runs[:limit]], below
+        listed = [run_info(run, page.now_unix_ms, is_paused=page.is_paused) for run in runs[:limit]]
+        return [await self._workflows.with_hold(each, is_paused=page.is_paused) for each in listed], below
 
     async def until_ended(self, run: RunHandle[Any]) -> None:
         """Wait for the end of a run. Unlike `result`, this does not raise the run's own error."""

@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from tallystick._model.digests import digest_of
-from tallystick._model.divergence import Divergence
+from tallystick._model.divergence import Divergence, error_metadata
 from tallystick.errors import Conflict, Reason
 from tallystick.runs import divergence, rest
 from tallystick.runs.call import Call
@@ -454,10 +454,9 @@ def _again_key(name: str) -> str:
 
 async def _refuse(scope: Scope, difference: Difference) -> NoReturn:
     found = difference.divergence
-    facts = {"code": found.code, "new_call": found.new_call, "stored_call": found.stored_call, "remedy": found.remedy}
     raise Conflict(
         f"the unfinished run of agent {scope.run.agent[1]!r} can't continue. {found.message}",
         reason=Reason.RUN_CONFLICT,
-        metadata={**facts, "arguments": ",".join(found.arguments)},
+        metadata=error_metadata(found),
         advice="You can also restore the earlier code, or pass resume=False to begin again.",
     )

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, cast
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
-from tallystick._model.question_names import NEEDS_ID, is_hold
+from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
@@ -32,7 +32,7 @@ from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
-from tallystick.workflows.hold import resolve_command
+from tallystick.workflows.hold_question import HoldQuestion
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
@@ -160,8 +160,8 @@ class RunHandle[ResultT]:
         one. To finish such a block in any case, catch the cancel around it and call its steps again. Those calls get
         new keys, so they must be safe to repeat.
 
-        After a deploy, the cancel may arrive at a wait that the new code has added. So put no wait between a setup and
-        the `try` block that cleans up after it.
+        The code gets the cancel only once it has repeated the run's history. If it can't, the run is held, and `force`
+        still ends it.
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up, and their permits are free at
@@ -194,15 +194,17 @@ class RunHandle[ResultT]:
     async def retry(self) -> None:
         """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
 
-        If that was the error of a child, the worker that continues the run retries the child too.
+        A held run is replayed at once, and is held again if the code still differs. One that is held inside a step
+        needs this after a deploy, since no timer wakes it.
+
+        If a run has failed with the error of a child, the worker that continues the run retries the child too.
         Steps that the run has undone still count as done, so this logs a warning if an effect followed that error.
         A step that has finished in a `finally` or `except` block keeps its result too, so the same call isn't made
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
-        If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
         If the error came from a call in `except` or `finally`, and that block has finished a step, begun an effect or
         got an answer or a message, the retry continues in that block. It may be a fallback, so neither the call that
-        had led to it nor those that had failed beside that call are made again. A strict run does the same if the
+        had led to it nor those that had failed beside that call are made again. The same holds if the
         block's own code raises a new error. If that error only reports the first one, write `raise ... from error`, so
         that the retry repeats the failed call. An error also stays if a replay has failed before the calls that had
         followed it, as may happen after a bad deploy.
@@ -213,13 +215,13 @@ class RunHandle[ResultT]:
         Other errors stay if any call has followed them, since that call may depend on them. If several items of a batch
         can fail, collect their errors and raise an `ExceptionGroup` of them, so that one retry repeats all those items.
         Pass the item to each of its calls, and give its effects `identified_by` or `once_per`. Otherwise they look like
-        those of the later items, so a strict run is held until you answer `repeat`, and any other gets a warning.
+        those of the later items, so the run is held until you answer `repeat`.
 
         With unchanged code, a retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child
         that it needs, or has raised its own error because of a stored result. Start a new run in those cases.
 
         Raises:
-            Conflict: `RUN_CONFLICT`, the run has not failed.
+            Conflict: `RUN_CONFLICT`, the run has neither failed nor is held.
             Compacted: retention has removed a state that the run had read.
         """
         store = self._store
@@ -228,7 +230,11 @@ class RunHandle[ResultT]:
             return (await store.get(self._agent, self._id, is_brief=True)).run.retries
 
         async def write(_key: str) -> None:
-            await store.retry(self._agent, self._id, retries)
+            run = (await store.get(self._agent, self._id, is_brief=True)).run
+            if hold := next(filter(is_hold, run.questions), ""):
+                await store.wake(self._agent, hold)
+            else:
+                await store.retry(self._agent, self._id, retries)
 
         retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
         await recorded("run.retry", [self._agent, self._id], write)
@@ -236,33 +242,31 @@ class RunHandle[ResultT]:
     async def resolve(
         self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None
     ) -> None:
-        """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
+        """Let a held run pass the difference between the code and its history that `RunInfo.divergence` describes.
 
-        If parallel tasks call the same step, compare the arguments before you keep a call, which a worker with
-        `previews` shows. The run gets a warning if one task keeps a stored call and another then makes a new one.
-
-        Neither decision withdraws text. If the new code has replaced a step that emits text, or renamed an agent, the
-        run's output keeps both the earlier and the new text, so it may describe an effect that never happened.
+        A decision counts for this run alone. To let all runs continue, deploy the divergence's `remedy` instead.
+        Neither decision withdraws text that the run has emitted, so its output may keep both the earlier and the new.
 
         Example:
             async for held in client.runs(status="held"):
-                await client.agent(held.agent).get_run(held.id).resolve("keep", hold=held.hold)
+                if held.divergence and held.divergence.arguments == ("prompt",):
+                    await client.agent(held.agent).get_run(held.id).resolve("keep", hold=held.hold)
 
         Args:
-            decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
-                made with its effect key, and a step then gives the run a warning. With "repeat", the run continues as
-                its `detail` says. A changed call is then made with a new key, or gets the run's cancel.
-            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
-                if that call may belong to other work, as after a retry. Without it, "repeat" replaces no stored call,
-                so the run is also held at its next effect of that kind. If `detail` offers it, "keep" also takes the
-                name of a changed step before the held call, such as "shop.think", and gives it its earlier result.
+            decision: With "keep", the arguments that differ no longer count for that step, so each of its calls gets
+                the stored result. A stored call that never finished is made again with its effect key. With "repeat",
+                the code passes this one difference: it makes the new call, with a new effect key, or leaves out the
+                stored call that it no longer makes. So "repeat" can make an effect happen a second time.
+            call: The stored call that the new one replaces, as `tallystick run show` lists it. "keep" then applies to
+                that one call, and needs this if several fit and the run's history can't tell them apart. If parallel
+                tasks have made them, a wrong choice swaps their results.
             hold: The `RunInfo.hold` that your decision is about. It is required once the run has had a decision, so
                 that a decision which arrives twice can't also apply to the run's next hold.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run isn't held, or `hold` doesn't name its present hold.
-            Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit. A call doesn't
-                fit "keep" if its agent or graph was run with both another key and another input.
+            Invalid: The hold doesn't offer this decision, or `call` doesn't name one of the stored calls that fit.
+                `RunInfo.resolve_commands` shows what it offers.
         """
         check_text(call=call, hold=hold)
         if (verb := str(decision).strip().lower()) not in ("keep", "repeat"):
@@ -274,47 +278,14 @@ class RunHandle[ResultT]:
                 text = f"run {self._id!r} is {STATUSES[run.status]} and not held, so there is nothing to decide"
                 if not STATUSES[run.status].has_ended and run.status != workflow_pb2.RUN_STATUS_WAITING:
                     text += (
-                        " now. A held run is replayed after a decision or a cancel, and every five minutes. Wait "
-                        "until `tallystick run show` says that it is held, and then decide. That needs a running worker"
+                        " now. A held run is replayed from time to time, and after a decision, a retry or a cancel. "
+                        "Wait until `tallystick run show` says that it is held, and then decide. That needs a worker"
                     )
                 raise Conflict(text, reason=Reason.RUN_CONFLICT, metadata={"run": self._id})
-            schema = cast("dict[str, Any]", (await questions.get(self._agent, held)).response_schema)
-            answers, needs_id = schema["enum"], schema.get(NEEDS_ID) or hold is not None
-            if needs_id and (hold or "").strip().lower() != held:
-                raise self._other_hold(held, is_named=hold is not None)
-            answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb
-            is_stored_call = any(f"{each}:".startswith(answer.replace(verb, "repeat", 1) + ":") for each in answers)
-            if verb == "keep" and verb in answers and answer not in answers and is_stored_call:
-                answer = verb  # Only one stored call fits, and this is its name or that of its step.
-            if answer not in answers:
-                names = [each.removeprefix(f"{verb} ") for each in answers if each.startswith(f"{verb} ")]
-                if names:
-                    run_name = self._store.namespace, self._agent, self._id
-                    command = resolve_command(*run_name, held if needs_id else "", verb, "--call", "NAME")
-                    advice = (
-                        f"name a stored call that this hold offers, as in `{command}`, or with call= in "
-                        "Python. `tallystick run show` has their times and results. If parallel tasks have made them, "
-                        "a wrong choice swaps their results, so deploy the earlier code if you can't see which is "
-                        f"right. These calls fit, and the oldest is first: {', '.join(names)}"
-                    )
-                elif verb in answers:
-                    advice = f"leave out the call's name, since this hold offers only a plain {verb!r}"
-                else:
-                    advice = "use 'repeat' or follow the hold's other advice, since no stored call fits 'keep'"
-                raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})
-            await questions.answer(held, answer, self._agent, None)
+            question = HoldQuestion(await questions.get(self._agent, held), self._store.namespace, self._id)
+            await questions.answer(held, question.answer(verb, call, hold), self._agent, None)
 
         await recorded("run.resolve", [self._agent, self._id, verb, call, *filter(None, [hold])], write)
-
-    def _other_hold(self, held: str, *, is_named: bool) -> Conflict:
-        problem = "isn't at the hold that you have named" if is_named else "has had a decision, and is held again"
-        return Conflict(
-            f"run {self._id!r} {problem}, so your decision was not stored",
-            reason=Reason.RUN_CONFLICT,
-            metadata={"run": self._id},
-            advice=f"Read why it is held now with `tallystick run show`. Then decide with `--hold {held}`, or pass "
-            "its `RunInfo.hold` as hold= in Python.",
-        )
 
     async def output(self, *, after: int | str | None = None) -> AsyncGenerator[OutputEvent]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shlex
 from dataclasses import asdict
 from typing import Final, NoReturn
 
@@ -36,12 +35,6 @@ _KEY: Final = digest_of(HELD)
 _HAD_DECISION: Final = digest_of("had a decision")
 
 logger = logging.getLogger(__name__)
-
-
-def resolve_command(namespace: str, agent: str, run_id: str, hold: str, *decision: str) -> str:
-    """Return the command line that decides about a held run. `hold` may be empty for the run's first decision."""
-    options = [*(["--namespace", namespace] if namespace != "default" else []), *(["--hold", hold] if hold else [])]
-    return shlex.join(["tallystick", "run", "resolve", *options, agent, run_id, *decision])
 
 
 class Hold:

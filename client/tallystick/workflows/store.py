@@ -8,14 +8,13 @@ import logging
 import math
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import fields, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
-from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text, to_time
 from tallystick._model.log import Consistency
-from tallystick._model.question_names import DIVERGENCE, is_hold
+from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.call_limits import RUNS_READ
@@ -29,7 +28,7 @@ from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.notes import DIVERGED
-from tallystick.runs.questions import Question, Questions
+from tallystick.runs.questions import Questions
 from tallystick.runs.retries.failures import call_after
 from tallystick.runs.retry import mark_final
 from tallystick.runs.stored_errors import rebuilt_error, size_warning, stored_error_text
@@ -37,6 +36,7 @@ from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, classes_of, without_details
+from tallystick.workflows.hold_question import HoldQuestion
 from tallystick.workflows.values import (
     STATUSES,
     RunInfo,
@@ -322,16 +322,27 @@ class WorkflowStore:
                     yield (await self.get(run.agent, run.id)).run.arguments
 
     async def info(self, run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
-        """Convert a run, without its arguments and result. The detail of a held run is the text of its question."""
+        """Convert a run, without its arguments and result."""
         info = run_info(run, now_unix_ms, is_paused=is_paused)
         if info.is_held:
-            with suppress(NotFound):  # The hold has just ended.
-                found = _divergence(await self.questions.get(run.agent, info.hold))
-                return replace(info, detail=info.detail if is_paused else found.message, divergence=found)
+            return await self.with_hold(info, is_paused=is_paused)
         if info.status is RunStatus.WAITING and run.due_unix_ms > now_unix_ms and not (is_paused or run.has_no_delays):
             with suppress(Refused):  # The caller may have no right to read steps.
                 return replace(info, detail=await self._why_delayed(run) or info.detail)
         return info
+
+    async def with_hold(self, info: RunInfo, *, is_paused: bool) -> RunInfo:
+        """Add what the question of its hold says to a run, if it is held."""
+        if info.is_held:
+            with suppress(NotFound):  # The hold has just ended.
+                hold = HoldQuestion(await self.questions.get(info.agent, info.hold), self.namespace, info.id)
+                detail = info.detail if is_paused else hold.divergence.message
+                return replace(info, detail=detail, divergence=hold.divergence, resolve_commands=hold.commands)
+        return info
+
+    async def wake(self, agent: str, hold: str) -> None:
+        """Have a held run replayed, by withdrawing the question of its hold. A decision that came first is kept."""
+        await self.questions.withdraw_unanswered(agent, hold)
 
     async def _why_delayed(self, run: workflow_pb2.RunInfo) -> str:
         """Return the reason and the end of the delay that a run waits for, or "". `delays.py` writes these notes."""
@@ -543,14 +554,6 @@ def unix_ms_of(field: str, time: datetime) -> int:
     if time.utcoffset() is None:
         raise Invalid(f"{field} needs a time zone, since workers may be in another one", metadata={"field": field})
     return max(1, math.ceil(time.timestamp() * 1000))
-
-
-def _divergence(hold: Question) -> Divergence:
-    """Return what the question of a hold says. Releases up to 0.4.0 have stored only its text."""
-    if (facts := cast("dict[str, Any]", hold.response_schema).get(DIVERGENCE)) is None:
-        return Divergence("earlier_release", str(hold.value))
-    known = {each.name: facts[each.name] for each in fields(Divergence)}
-    return Divergence(**known | {"arguments": tuple(facts["arguments"])})
 
 
 def _past_unix_ms(field: str, time: datetime | timedelta | None, now_unix_ms: int) -> int:

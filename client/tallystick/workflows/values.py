@@ -87,9 +87,10 @@ class RunInfo:
         arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
-        warnings: say where a replay has repeated an effect or skipped a cleanup, why a long wait has kept its
-            worker, and which figures of its budget the run has never reported. `Client.runs` leaves them out.
+        warnings: say where a cleanup may have been skipped, why a long wait has kept its worker, or which figures of
+            its budget the run has never reported, for example. `Client.runs` leaves them out.
         divergence: how the code differs from the history of a run that is held; otherwise None.
+        resolve_commands: the command lines that decide about that hold, one for each decision that it offers.
     """
 
     agent: str
@@ -118,6 +119,7 @@ class RunInfo:
     error: str = ""
     warnings: tuple[str, ...] = ()
     divergence: Divergence | None = None
+    resolve_commands: tuple[str, ...] = ()
 
     @property
     def is_held(self) -> bool:

@@ -16,7 +16,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
 from tallystick._rpc.retry import wait_s
 from tallystick._util.long_lived import LongLivedTasks
-from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
+from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.lease import holder_name
 from tallystick.runs.log import AgentLog
@@ -28,6 +28,7 @@ from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
 from tallystick.workflows.handle import RunHandle, typed_result
+from tallystick.workflows.hold_question import held_error
 from tallystick.workflows.lookalike_runs import arguments_to_continue
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.places import share_places
@@ -391,10 +392,7 @@ class _RunHere(RunHandle[JSON]):
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
             return False
         if any(map(is_hold, run.questions)):
-            detail = (await self._store.info(run, 0, is_paused=False)).detail
-            raise Conflict(
-                f"run {run.id!r} cannot continue: {detail}", reason=Reason.RUN_CONFLICT, metadata={"run": run.id}
-            )
+            raise held_error(await self._store.info(run, 0, is_paused=False))
         for question in run.questions:
             if await self._steps.first_completed(poll_prefix(run, question)):
                 self._polled = question
@@ -450,7 +448,7 @@ async def run_here(
         if key and started.status == workflow_pb2.RUN_STATUS_FAILED:  # The calling run tries this call again.
             await store.retry(agent, started.id, started.retries)
         for held in filter(is_hold, started.questions):  # This wakes it, since the caller may have other code.
-            await store.questions.withdraw(agent, question_id=held)
+            await store.wake(agent, held)
         if started.behind:
             text = "agent %s first has to end its run %s. If nothing executes that run, start a worker or cancel it"
             logger.warning(text, agent, started.behind)

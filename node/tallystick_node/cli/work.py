@@ -74,7 +74,7 @@ class _Started(NamedTuple):
 @click.option(
     "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
 )
-@click.option("--strict", is_flag=True, help="Treat all workflows as if they had strict=True.")
+@click.option("--strict", is_flag=True, help="Validate the arguments of runs even for workflows with strict=False.")
 @click.option("--previews", is_flag=True, help="Store a short form of each step's arguments, for the console.")
 @click.option("--reload", is_flag=True, help="Restart when a Python file below this folder changes. For development.")
 @click.option("--health-port", type=click.IntRange(1, 65535), metavar="PORT", help="Answer /livez and /readyz here.")

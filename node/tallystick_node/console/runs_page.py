@@ -89,7 +89,7 @@ class RunsPage:
             muted(formats.clock(run.ended or run.created)).classes("ts-small ts-at-end")
         why = run.error or formats.sentence(run.detail)
         if run.questions:
-            why = "Its replay would repeat an effect." if run.is_held else "It waits for a person's answer."
+            why = "The code differs from its history." if run.is_held else "It waits for a person's answer."
         if why:
             text(formats.line(why)).classes("ts-small " + ("ts-bad" if run.error else "ts-muted"))
 

@@ -335,7 +335,7 @@ async def charge(amount, *, effect_key):
     pass
 
 
-@tallystick.workflow(name="policy_diverges", strict=True)
+@tallystick.workflow(name="policy_diverges")
 async def diverges(agent):
     await charge(tallystick.current_run().attempt)
     raise ConnectionError
@@ -361,6 +361,8 @@ async def test_she_lists_her_held_runs_without_the_reason(http, client):
     listed = [(run["id"], run["status"], run["detail"], run["questions"]) for run in first["items"] + second["items"]]
     assert listed == [(run.id, "waiting", "", []) for run in (held[1], held[0])]
     assert second["next_cursor"] is None
+    for run in (*first["items"], (await http.get(f"agents/{quote(held[0].agent, safe='')}/runs/{held[0].id}")).json()):
+        assert (run["divergence"], run["resolve_commands"]) == (None, [])
     for status, added in (("failed", "asks"), ("waiting", "asks too")):
         items = (await http.get(f"{path}&status={status}")).json()["items"]
         assert [run["id"] for run in items] == [added, held[1].id, held[0].id]
@@ -493,7 +495,7 @@ async def test_her_click_on_an_interrupted_question_does_not_answer_the_next_one
         assert await client.agent(NAME).get_run("Rome").result() is False
 
 
-@tallystick.workflow(name="policy_held", strict=True)
+@tallystick.workflow(name="policy_held")
 async def diverging(agent):
     await agent.append(ops.set("/epoch", agent.epoch))  # Each execution has another one.
     await agent.ask("Go on?", id="go", timeout_s=0)

@@ -5,6 +5,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+import tallystick
+from tallystick import ops
 from tallystick.http import limits
 from tallystick.workflows.values import RunStatus
 from tests.support.http_api import echo, events, greet, refusal
@@ -34,6 +36,32 @@ async def test_the_document_names_each_status_that_a_listing_takes(http):
     listing = (await http.get(http.base_url.join("../openapi.json"))).json()["paths"]["/v1/runs"]["get"]
     (status,) = (each["schema"] for each in listing["parameters"] if each["name"] == "status")
     assert status["anyOf"][0]["items"]["enum"] == [*RunStatus, "held"]
+
+
+@tallystick.workflow(name="http_diverges")
+async def diverges(agent):
+    await agent.append(ops.set("/epoch", agent.epoch))  # Each execution has another one.
+    raise ConnectionError
+
+
+async def test_a_held_run_has_its_divergence_and_a_retry_wakes_it(http, client):
+    async def listed(status):
+        return (await http.get("runs", params={"status": status})).json()["items"]
+
+    async with client.worker(diverges):
+        await start(http, "r", workflow="http_diverges")
+        await until(lambda: listed("failed"), "the run has failed")
+        await http.post("agents/a/runs/r/retry")
+        await until(lambda: listed("held"), "the run is held")
+    (run,), info = await listed("held"), await client.agent("a").get_run("r").info()
+    assert (run["divergence"]["code"], run["divergence"]["fingerprint"]) == (
+        "changed_arguments",
+        info.divergence.fingerprint,
+    )
+    assert run["resolve_commands"] == list(info.resolve_commands)
+    assert (await http.get("agents/a/runs/r")).json()["divergence"] == run["divergence"]
+    assert (await http.post("agents/a/runs/r/retry")).status_code == 204
+    assert [each["divergence"] for each in await listed("queued")] == [None]
 
 
 async def test_runs_are_listed_cancelled_and_retried(http, client):

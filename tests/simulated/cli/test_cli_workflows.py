@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -16,9 +17,10 @@ from tallystick.secrets import Env
 from tallystick.workflows.store import WorkflowStore
 from tallystick_node.cli import main
 from tallystick_node.cli.connection import Connection
-from tallystick_node.cli.errors import ExitCode, failure_for
-from tests.simulated.workflows import test_deploys as deploys
+from tallystick_node.cli.errors import CliError, ExitCode, failure_for
+from tallystick_node.cli.run.check import _report
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tests.simulated.workflows.held_runs import changing, code, deploy, held, hold_of, paying, result_of, waiting
 
 EVIL = "[bold]\x1b[31mred\nline"
 
@@ -31,16 +33,16 @@ def says(capsys, monkeypatch):
 
     async def run(cluster, *args):
         monkeypatch.setattr(Connection, "open", lambda _self, actor="cli": cluster.connect(actor=actor))
-        started, code, error = [], 0, ""
+        started, status, error = [], 0, ""
         try:
             with patch("asyncio.run", started.append):
                 main.main([*args, "-e", "unused.invalid:1"], standalone_mode=False)
             await started[0]
         except (click.ClickException, TallystickError) as raised:
             failure = failure_for(raised) if isinstance(raised, TallystickError) else raised
-            code, error = failure.exit_code, f"{failure.message} {getattr(failure, 'advice', '')}"
+            status, error = failure.exit_code, f"{failure.message} {getattr(failure, 'advice', '')}"
         out, err = capsys.readouterr()
-        return SimpleNamespace(code=code, out=out, err=err + error)
+        return SimpleNamespace(code=status, out=out, err=err + error)
 
     return run
 
@@ -207,16 +209,13 @@ async def test_schedules_are_listed_and_nothing_is_held(cluster, client, says):
 @pytest.mark.slow
 @simulated()
 async def test_a_schedule_shows_that_its_run_is_held(cluster, client, says):
-    deploys.code.prompt, deploys.code.hangs, deploys.code.body = "old", False, deploys.refund
-    await client.agent("a").schedule("often", deploys.deployed, cron="* * * * *")
-    async with client.worker(deploys.deployed, strict=True):
+    code.body = paying(5)
+    await client.agent("a").schedule("often", changing, cron="* * * * *")
+    async with client.worker(changing):
         await cluster.sleep(70)
     (record,) = records(await says(cluster, "schedule", "list", "--json"))
     assert record["is_held"] is False
-    deploys.code.prompt = "new"
-    await client.agent("a").send("continue")
-    async with client.worker(deploys.deployed, strict=True):
-        await deploys.is_held(client.agent("a").get_run(record["last_run"]))
+    await deploy(client, paying(6), client.agent("a").get_run(record["last_run"]))
     await cluster.sleep(70)
     assert records(await says(cluster, "schedule", "list", "--json"))[0]["is_held"]
     shown = await says(cluster, "schedule", "list")
@@ -275,50 +274,99 @@ async def test_text_that_looks_like_a_reference_is_shown_as_it_was_written(clust
 
 @pytest.mark.slow
 @simulated()
-async def test_a_held_run_is_listed_and_the_command_in_its_text_resolves_it(cluster, client, says):
-    deploys.code.prompt, deploys.code.hangs = "old", False
-    run = await deploys.before_deploy(client, deploys.refund)
-    assert not records(await says(cluster, "run", "list", "--status", "held", "--json"))
-    async with client.worker(deploys.deployed, strict=True):
-        await deploys.is_held(run)
-        (held,) = records(await says(cluster, "run", "list", "--status", "held", "--json"))
-        _, *command = held["detail"].split("`")[1].split()
-        assert (await says(cluster, *command, "--call", "unknown")).code
-        assert not (await says(cluster, *command)).code
-        assert await run.result() == "old"
-    assert "not held" in (await says(cluster, *command)).err
+async def test_a_held_run_shows_its_fields_and_the_command_that_resolves_it(cluster, client, says):
+    run, info = await held(client, paying(5), paying(6))
+    (listed,) = records(await says(cluster, "run", "list", "--status", "held", "--json"))
+    found, (keep, repeat) = listed["divergence"], listed["resolve_commands"]
+    assert (found["code"], found["new_call"], found["arguments"]) == ("changed_arguments", "held_runs.pay", ["amount"])
+    assert json.loads((await says(cluster, "run", "show", "a", run.id, "--json")).out)["divergence"] == found
+    shown, table = (await says(cluster, "run", "show", "a", run.id)).out, (await says(cluster, "run", "list")).out
+    for text in (shown, table):
+        assert all(found[each] in text for each in ("fingerprint", "code", "message"))
+    assert keep in shown and repeat in shown and info.hold in keep
+
+    _, *command = shlex.split(keep)
+    assert (await says(cluster, *command, "--call", "unknown")).code
+    assert not (await says(cluster, *command)).code
+    assert await result_of(client, run) == [5]
+    assert (await says(cluster, *command)).code == ExitCode.REFUSED
+    assert records(await says(cluster, "run", "list", "--json"))[0]["divergence"] is None
 
 
 @pytest.mark.slow
 @simulated()
-async def test_a_hold_and_its_refusal_let_a_person_name_one_of_several_calls(cluster, client, says):
-    async def body(_agent):
-        return [await deploys.pay(order, f"{deploys.code.prompt} {order}") for order in (1, 2)]
+async def test_a_person_names_one_of_several_calls_that_the_history_cannot_tell_apart(cluster, client, says):
+    def sending(word):
+        async def body(_agent):
+            for number in (1, 2):
+                await client.agent("b").send(f"{word} {number}")
 
-    deploys.code.prompt, deploys.code.hangs = "old", False
-    run = await deploys.before_deploy(client, body)
-    async with client.worker(deploys.deployed, strict=True):
-        command = (await deploys.is_held(run)).detail.split("`")[1]
-        _, *words = command.split()
-        refusal = (await says(cluster, *words[:-2])).err
-        assert f"`{command}`" in refusal
-        assert (await says(cluster, *words)).code
-        oldest = refusal.partition("oldest is first: ")[2].partition(",")[0]
-        assert not (await says(cluster, *words[:-1], oldest)).code
-        _, *next_words = (await deploys.is_held(run)).detail.split("`")[1].split()
-        assert "is held again" in (await says(cluster, *words[:-1], oldest)).err
-        assert not (await says(cluster, *next_words)).code
-        assert await run.result() == ["old 1", "old 2"]
+        return body
 
-
-@pytest.mark.slow
-@simulated()
-async def test_show_has_the_warning_about_a_repeated_effect(cluster, client, says):
-    deploys.code.prompt, deploys.code.hangs = "old", False
-    run = await deploys.before_deploy(client, deploys.refund)
-    async with client.worker(deploys.deployed):
+    run, first = await held(client, sending("old"), sending("new"))
+    oldest, newest, _repeat = (shlex.split(each)[1:] for each in first.resolve_commands)
+    refusal = await says(cluster, *oldest[:-2])
+    assert refusal.code and f"{oldest[-1]}, {newest[-1]}" in refusal.err
+    async with client.worker(changing):
+        assert not (await says(cluster, *oldest)).code
+        second = await hold_of(run, after=first.hold)
+        assert (await says(cluster, *newest)).code == ExitCode.REFUSED
+        assert not (await says(cluster, *shlex.split(second.resolve_commands[0])[1:])).code
         await run.result()
-    assert "may happen twice" in (await says(cluster, "run", "show", "a", run.id)).out
+
+
+async def three_held_runs(client):
+    """Return two runs with one hold and a third with another, and the fingerprint of the first hold."""
+    runs = [await waiting(client, paying(5, order), agent) for agent, order in ("ax", "bx", "cy")]
+    return runs, (await deploy(client, paying(6, "x"), *runs))[0].divergence.fingerprint
+
+
+@pytest.mark.slow
+@simulated()
+async def test_all_runs_with_the_same_hold_are_resolved_after_a_question(cluster, client, says):
+    runs, fingerprint = await three_held_runs(client)
+    assert len(records(await says(cluster, "run", "list", "--divergence", fingerprint, "--json"))) == 2
+    resolve = ("run", "resolve", "keep", "--divergence", fingerprint)
+    unasked = await says(cluster, *resolve)
+    assert unasked.code == ExitCode.USAGE and f"{fingerprint} (changed_arguments, 2 runs)" in unasked.err
+    assert (await says(cluster, *resolve[:-1], "", "--yes")).code == ExitCode.USAGE
+    refused = await says(cluster, *resolve, "--yes", "--call", "unknown")
+    assert refused.code == ExitCode.REFUSED and f"skipped run {runs[0].id}" in refused.err
+    assert json.loads((await says(cluster, *resolve, "--yes", "--json")).out) == {"matched": 2, "changed": 2}
+    assert [await result_of(client, run) for run in runs[:2]] == [[5], [5]]
+    assert (await runs[2].info()).is_held
+    assert (await says(cluster, "run", "resolve", "keep", "--since=1d", "--yes")).out == "Changed 1 of 1 run.\n"
+    assert (await result_of(client, runs[2]), len(happened)) == ([5], 3)
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_retry_wakes_only_the_held_runs_that_it_names(cluster, client, says):
+    runs, fingerprint = await three_held_runs(client)
+    for words, statuses in (
+        (["--since=1d", "--yes"], ["waiting"] * 3),
+        (["--divergence", fingerprint, "--yes"], ["queued", "queued", "waiting"]),
+        (["c", runs[2].id], ["queued"] * 3),
+    ):
+        assert not (await says(cluster, "run", "retry", *words)).code
+        assert [await run.status() for run in runs] == statuses
+    code.body = paying(5, "x")
+    assert await result_of(client, runs[0]) == [5]
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_check_groups_runs_by_the_holds_that_a_worker_gives_them(cluster, client, capsys):
+    runs = [await waiting(client, paying(5, order), agent) for agent, order in ("ax", "bx", "cy")]
+    code.body = paying(6, "x")
+    results, printed = await client.check_runs(changing), []
+    for as_json in (False, True):
+        with pytest.raises(CliError):
+            _report(SimpleNamespace(as_json=as_json), results)
+        printed.append(capsys.readouterr().out.splitlines())
+    same, _, other = (each.divergence.fingerprint for each in await deploy(client, code.body, *runs))
+    assert [line.split()[1] for line in printed[0]] == [same, runs[1].id, runs[0].id, other, runs[2].id]
+    assert [json.loads(line)["divergence"]["fingerprint"] for line in printed[1]] == [other, same, same]
 
 
 @tallystick.workflow
@@ -365,22 +413,6 @@ async def test_a_cancel_of_a_whole_queue_lets_none_of_it_begin(cluster, client, 
         assert "4 of 4" in (await says(cluster, "run", "cancel", "--prefix", "a/", "--force", "--yes")).out
     assert [await run.status() for run in (first, *queued, other)] == ["cancelled"] * 4 + ["waiting"]
     assert [(await run.info()).started for run in queued] == [None] * 3
-
-
-@pytest.mark.slow
-@simulated()
-async def test_held_runs_are_resolved_together_and_a_refused_one_is_named(cluster, client, says):
-    deploys.code.prompt, deploys.code.hangs = "old", False
-    run, resolve = (
-        await deploys.before_deploy(client, deploys.refund),
-        ("run", "resolve", "keep", "--since=1d", "--yes"),
-    )
-    async with client.worker(deploys.deployed, strict=True):
-        await deploys.is_held(run)
-        refused = await says(cluster, *resolve, "--call", "unknown")
-        assert refused.code == ExitCode.REFUSED and f"skipped run {run.id}" in refused.err
-        assert (await says(cluster, *resolve)).out == "Changed 1 of 1 run.\n"
-        assert await run.result() == "old"
 
 
 @tallystick.workflow

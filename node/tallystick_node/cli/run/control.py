@@ -214,25 +214,30 @@ async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool
 def retry(
     connection: Connection, name: str | None, run_id: str | None, selection: Selection, *, children: bool, yes: bool
 ) -> None:
-    """Queue a failed run again, or all runs that filters select.
+    """Queue a failed or held run again, or all runs that filters select.
 
-    The run keeps the results of its finished steps, and forgets only the error that ended it.
+    A failed run keeps the results of its finished steps, and forgets only the error that ended it. A held run is
+    replayed at once. One that is held inside a step needs this after a deploy, since no timer wakes it. Filters select
+    held runs only with --status held or --divergence.
 
     \b
     Examples:
       tallystick run retry greeter r1
       tallystick run retry --since 1h --error RateLimitError
+      tallystick run retry --status held
     """
 
     async def change(client: Client, run: RunInfo) -> None:
         # With the listed count, nothing happens to a run that its parent or a person has retried meanwhile.
         calls = calls_of(client)
-        await WorkflowStore(calls, client.namespace, calls.actor).retry(run.agent, run.id, run.retries)
+        store = WorkflowStore(calls, client.namespace, calls.actor)
+        await (store.wake(run.agent, run.hold) if run.is_held else store.retry(run.agent, run.id, run.retries))
 
     if single := selection.single(name, run_id):
         asyncio.run(_retry(connection, *single))
     else:
-        asyncio.run(change_all(connection, selection.among("failed"), "Retry", change, yes=yes, children=children))
+        statuses = ("failed", "held") if selection.statuses or selection.divergence else ("failed",)
+        asyncio.run(change_all(connection, selection.among(*statuses), "Retry", change, yes=yes, children=children))
 
 
 async def _retry(connection: Connection, name: str, run_id: str) -> None:
@@ -245,7 +250,7 @@ async def _retry(connection: Connection, name: str, run_id: str) -> None:
 @click.command()
 @click.argument("names", metavar="[AGENT ID]", nargs=-1, shell_complete=complete_agent)
 @click.argument("decision", type=click.Choice(["keep", "repeat"], case_sensitive=False))
-@click.option("--call", metavar="NAME", help="The stored call that the new one replaces, or the step to keep.")
+@click.option("--call", metavar="NAME", help="The stored call that the new one replaces.")
 @click.option("--hold", metavar="ID", help="The hold that you decide about. A run's later holds need it.")
 @selection_options
 @YES
@@ -262,16 +267,18 @@ def resolve(
 ) -> None:
     """Let a held run continue, or all runs that filters select.
 
-    A strict run is held if its replay would repeat an effect with other arguments. With `keep`, the new call gets the
-    result of the stored one. With `repeat`, the call is made with a new effect key, so the effect happens again.
-    If a changed prompt has caused the hold, `keep --call STEP` gives that step its earlier result back.
-    `tallystick run list --status held` shows the held runs.
+    A run is held if the code doesn't repeat its history. With `keep`, the arguments that differ no longer count for
+    that step, so its calls get their stored results. With `repeat`, the code passes this one difference: it makes the
+    new call, which can repeat an effect, or leaves out the stored call that it no longer makes.
+
+    `tallystick run list --status held` shows the holds, each with its fingerprint and with the line of code that would
+    make a decision needless. With filters, the command shows the holds of the selected runs, and asks first.
 
     \b
     Examples:
       tallystick run resolve cashier r1 keep
+      tallystick run resolve keep --divergence 5d41402a
       tallystick run resolve keep --workflow refund
-      tallystick run resolve keep --call shop.think --workflow refund
     """
 
     async def change(client: Client, run: RunInfo) -> None:
@@ -299,7 +306,7 @@ async def _resolve(
     if connection.as_json:
         write_json({"agent": name, "id": run_id, "decision": decision})
     else:
-        click.echo(one_line(f"run {run_id} of agent {name} will {decision} the call when a worker continues it"))
+        click.echo(one_line(f"run {run_id} of agent {name} has the decision {decision}, and continues on a worker"))
 
 
 async def _report(connection: Connection, handle: RunHandle[JSON]) -> RunInfo | None:

@@ -20,7 +20,7 @@ from tallystick_node.cli.agent.steps import step_table
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
-from tallystick_node.cli.run.selection import Selection, selection_options
+from tallystick_node.cli.run.selection import Selection, describe_holds, selection_options
 
 if TYPE_CHECKING:
     from tallystick import Agent
@@ -51,7 +51,7 @@ def list_runs(connection: Connection, selection: Selection, limit: int) -> None:
 
 
 async def _list(connection: Connection, selection: Selection, limit: int) -> None:
-    rows, count = [], 0
+    shown, count = list[RunInfo](), 0
     async with connection.open() as client, aclosing(selection.runs(client, errors=True)) as runs:
         async for run in runs:
             if (count := count + 1) > limit:
@@ -59,9 +59,12 @@ async def _list(connection: Connection, selection: Selection, limit: int) -> Non
             if connection.as_json:
                 write_json({**json_records.run(run), "error": run.error or None}, indent=False)
             else:
-                rows.append(_row(run))
+                shown.append(run)
     if not connection.as_json:
-        console().print(table(_HEAD, rows))
+        console().print(table(_HEAD, [_row(run) for run in shown]))
+    if holds := describe_holds(run.divergence for run in shown if run.divergence):
+        advice = "Deploy the line of code that a hold names, or decide for all its runs with"
+        click.echo("\n".join(["", *holds, f"{advice} `tallystick run resolve keep|repeat --divergence FINGERPRINT`."]))
     if count > limit:
         click.echo(f"more runs exist; raise --limit (now {limit})", err=True)
 
@@ -72,7 +75,11 @@ def _row(run: RunInfo) -> list[Text]:
         cell(run.status, _STYLES.get(run.status, "")),
         time_cell(run.created),
         cell("-") if run.ended is None else time_cell(run.ended),
-        cell(run.error[:_ERROR_CHARS] or run.detail),
+        cell(
+            f"held by divergence {run.divergence.fingerprint}"
+            if run.divergence
+            else run.error[:_ERROR_CHARS] or run.detail
+        ),
     ]
 
 
@@ -83,7 +90,7 @@ def _row(run: RunInfo) -> list[Text]:
 def show(connection: Connection, name: str, run_id: str) -> None:
     """Show a run with its steps, usage, warnings, and result or error.
 
-    If the run is not running, the output says why.
+    If the run is not running, the output says why. For a held run, it has the commands that decide about the hold.
     """
     asyncio.run(_show(connection, name, run_id))
 
@@ -142,11 +149,22 @@ def _facts(run: RunInfo) -> Iterator[tuple[str, object]]:
     }
     yield from ((label, text) for label, text in facts.items() if text)
     yield from (("warning", each) for each in run.warnings)
+    if found := run.divergence:
+        hold = {
+            "divergence": f"{found.fingerprint} ({found.code})",
+            "new call": found.new_call,
+            "stored": found.stored_call,
+            "differs in": ", ".join(found.arguments),
+            "remedy": found.remedy,
+        }
+        yield from ((label, text) for label, text in hold.items() if text)
+        yield from (("resolve", each) for each in run.resolve_commands)
 
 
 def describe(run: RunInfo) -> str:
     """Return a sentence with the status of a run, and with the reason if it is not running."""
     status = {RunStatus.FAILED: "has failed", RunStatus.CANCELLED: "was cancelled"}.get(run.status, f"is {run.status}")
+    status = "is held" if run.is_held else status
     detail = "" if run.detail == f"it {status}" else run.detail
     return one_line(f"run {run.id} of agent {run.agent} {status}" + (f": {detail}" if detail else ""))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import click
 from click.core import ParameterSource
 
-from tallystick import Client, Refused, RunInfo, RunStatus
+from tallystick import Client, Divergence, Refused, RunInfo, RunStatus
 from tallystick._shared.calls import calls_of
 from tallystick._util.printable import one_line
 from tallystick.workflows.bulk_retry import without_children
@@ -27,6 +27,7 @@ CHANGED_RUNS: Final = 100_000
 """Maximum number of runs that one command changes, since it keeps them in memory while it asks."""
 
 _WORKFLOWS_SHOWN: Final = 10
+_HOLDS_SHOWN: Final = 10
 
 
 class Selection(NamedTuple):
@@ -39,11 +40,12 @@ class Selection(NamedTuple):
     since: datetime | timedelta | None
     until: datetime | timedelta | None
     error: str
+    divergence: str
 
     async def runs(self, client: Client, *, errors: bool = False) -> AsyncGenerator[RunInfo]:
         """Yield the selected runs, the newest first."""
         listed = client.runs(
-            status=self.statuses or ("failed" if self.error else None),
+            status=self.statuses or ("failed" if self.error else "held" if self.divergence else None),
             workflow=self.workflow,
             agent=self.agent,
             prefix=self.prefix,
@@ -53,7 +55,7 @@ class Selection(NamedTuple):
         )
         async with aclosing(listed):
             async for run in listed:
-                if self.error in run.error:
+                if self.error in run.error and self.divergence in ("", run.divergence and run.divergence.fingerprint):
                     yield run
 
     def among(self, *statuses: str) -> Selection:
@@ -96,6 +98,10 @@ _OPTIONS: Final = (
     ),
     click.option("--until", metavar="TIME", callback=_read_time, help="Like --since, for the runs before this time."),
     click.option("--error", default="", metavar="TEXT", help="Only failed runs whose error contains this text."),
+    click.option(
+        "--divergence", default="", metavar="FINGERPRINT",
+        help="Only the runs with one and the same hold. `run list`, `run show` and `run check` print its fingerprint.",
+    ),
 )  # fmt: skip
 
 
@@ -162,7 +168,19 @@ def _summary(runs: Sequence[RunInfo]) -> str:
     kinds = Counter(f"{run.workflow}, {run.status}{', started by another run' if run.parent else ''}" for run in runs)
     lines = [f"{count:8}  {one_line(kind)}" for kind, count in kinds.most_common(_WORKFLOWS_SHOWN)]
     more = ["     ..."] if len(kinds) > len(lines) else []
-    return "\n".join([f"The filters select {_count(len(runs))}{':' if runs else '.'}", *lines, *more])
+    holds = describe_holds(run.divergence for run in runs if run.divergence)
+    return "\n".join([f"The filters select {_count(len(runs))}{':' if runs else '.'}", *lines, *more, *holds])
+
+
+def describe_holds(found: Iterable[Divergence]) -> list[str]:
+    """Return a line for each hold that the runs have, the most frequent first."""
+    holds = Counter(found)
+    lines = [describe_hold(each, count) for each, count in holds.most_common(_HOLDS_SHOWN)]
+    return lines + [f"There are {len(holds) - len(lines)} further holds."] * (len(holds) > len(lines))
+
+
+def describe_hold(found: Divergence, runs: int) -> str:
+    return one_line(f"divergence {found.fingerprint} ({found.code}, {_count(runs)}): {found.message}")
 
 
 def _count(runs: int) -> str:

@@ -34,8 +34,9 @@ async def answer(question: Question, dialog: ActionDialog) -> str:
     form, sender = form_for(question.response_schema), Answer(dialog.view.client, question)
     if is_hold(question.id):
         text(
-            "With “keep”, the run uses the stored call. With “repeat”, the effect happens a second time, unless the "
-            "run has been cancelled. If “keep” names a changed step, that step gets its earlier result back."
+            "With “keep”, the run uses the stored results although the arguments differ. With “repeat”, it makes the "
+            "new call, which can repeat an effect, or leaves out the stored call that the code no longer makes. An "
+            "answer with a name is about that stored call alone."
         )
         form = _Form(Kind.CHOICE, tuple(_choices(cast("dict[str, JSON]", question.response_schema))))
     if form.kind is Kind.YES_NO:

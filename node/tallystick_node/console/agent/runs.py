@@ -166,7 +166,7 @@ def of_workflow(info: RunInfo, questions: Sequence[Question]) -> Run:
     why = _asking(info.steps_prefix, questions) if not info.status.has_ended else ""
     begun_ms, ended_ms = unix_ms(info.started or info.created), unix_ms(info.ended)
     if info.is_held:
-        why = "It is held, because its replay would repeat an effect or skip a cleanup. Answer its question to decide."
+        why = "It is held, because the code differs from its history. Its question says how, and lets you decide."
     why = why or formats.sentence(info.detail)
     return Run(info.id, info.workflow, str(info.status), why, begun_ms, ended_ms, info.steps_prefix, info)
 
