@@ -11,7 +11,7 @@ from tallystick._model.divergence import Divergence
 from tallystick.runs.call import Call
 from tallystick.runs.decisions import Decision
 from tallystick.runs.history import StoredCall
-from tallystick.runs.identity import CHILD, NAMED_STEP, OTHERS_STEP, STEP, STEP_LABELS, stored_label
+from tallystick.runs.identity import CHILD, IN_LOOP, NAMED_STEP, OTHERS_STEP, STEP, STEP_LABELS, TURN_KEY, stored_label
 from tallystick.runs.labels import is_of_program
 from tallystick.runs.matching import CLASSES, differing
 from tallystick.runs.origin import OTHER_ARGUMENTS
@@ -37,10 +37,14 @@ def changed_call(call: Call, left: Sequence[StoredCall], *, is_alone: bool, is_r
     """
     stored = min(left[:CHOICES], key=lambda each: len(differing(call, each)))
     names, label, new_id = differing(call, stored), _shown(call.label), digest_of(call.name)
+    scope, is_of_turn = call.caller.scope, bool(call.step and call.step.step.identified_by == IN_LOOP)
+    if is_of_turn:  # Its count differs only because its input does.
+        names = [name for name in names if name not in IN_LOOP]
     what = f"another {_listed(names)}" if names else "other arguments"
     if is_retry:
         code, remedy = "retried_call", _identified_by(call, "...") if _is_own_step(call) else ""
-        text = f"The code calls {label} with {what} than the run did after the error that is being retried."
+        when = "before the tool's approval" if scope.follows_approval else "after the error that is being retried"
+        text = f"The code calls {label} with {what} than the run did {when}."
         advice = "If that is another item, name the argument that identifies an item"
     else:
         code, text = "changed_arguments", f"The code calls {label} with {what} than the run did."
@@ -48,14 +52,17 @@ def changed_call(call: Call, left: Sequence[StoredCall], *, is_alone: bool, is_r
         if _is_own_step(call) and not {CLASSES, OTHER_ARGUMENTS} & {*names}:
             remedy = _identified_by(call, json.dumps(same[0]) if len(same) == 1 else json.dumps(same) if same else "()")
             advice = "If it is still the same call, say what identifies it"
+        elif is_of_turn and names and TURN_KEY not in names:
+            remedy, advice = "", ""
+            text += " If it is still the same turn, choose `keep`. A turn with a key may change its input."
         else:
-            remedy, advice = _patch(call.caller.scope, label), "Keep the earlier call for open runs"
-    repeat = Decision(allow=[new_id], drop=[each.id for each in left] if is_retry else [stored.id])
+            remedy, advice = _patch(scope, label), "Keep the earlier call for open runs"
+    repeat = Decision(allow=[new_id], drop=_with_turns(scope, left if is_retry else [stored]))
     choices = {"repeat": repeat}
-    if call.step and names and not is_retry:
+    if call.step and names and not (is_retry or (is_of_turn and TURN_KEY in names)):
         choices["keep"] = Decision(ignore={stored.label: names})
     for each in left[:CHOICES]:
-        choices[f"repeat {each.short_name}"] = Decision(allow=[new_id], drop=[each.id])
+        choices[f"repeat {each.short_name}"] = Decision(allow=[new_id], drop=_with_turns(scope, [each]))
         if _can_keep(call, each):
             keys = [new_id, each.label] if is_alone else [new_id]
             keep = choices[f"keep {each.short_name}"] = Decision(keep=dict.fromkeys(keys, each.name))
@@ -91,7 +98,20 @@ def missing_call(scope: Scope, stored: StoredCall, reached: Call | None, error: 
             f"The code {f'comes to {label}' if label else 'ends'} without the call of {before} that the run has made."
         )
         text = _message(text, "Keep that call for open runs", remedy)
-    return Difference(Divergence(code, text, label, before, (), remedy), {"repeat": Decision(drop=[stored.id])})
+    repeat = Decision(drop=_with_turns(scope, [stored]))
+    return Difference(Divergence(code, text, label, before, (), remedy), {"repeat": repeat})
+
+
+def _with_turns(scope: Scope, calls: Sequence[StoredCall]) -> list[str]:
+    """Return the ids of some calls, and of the rest of their turns if they belong to a framework's agent."""
+
+    def turn_of(call: StoredCall) -> str:
+        return call.origin.identity and call.origin.identity + call.arguments.get(IN_LOOP[0], "")
+
+    turns = {turn_of(each) for each in calls} - {""}
+    stored = scope.run.replay.stored.in_scope(scope.id) if turns else ()
+    rest = (each.id for each in stored if each.id not in scope.asked and turn_of(each) in turns)
+    return sorted({*(each.id for each in calls), *rest})
 
 
 def _can_keep(call: Call, stored: StoredCall) -> bool:

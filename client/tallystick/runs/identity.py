@@ -59,6 +59,9 @@ WAITS: Final = EVENT_WAITS | {LIMIT}
 IN_LOOP: Final = ("loop", "place")
 """The parameters that identify a call in the loop of a framework's agent."""
 
+TURN_KEY: Final = "key"
+"""The further argument of a turn's first call that stands for its agent and its key."""
+
 FIRST_RUN: Final = 99_999_999
 """The number of the first run. Each later one has the number below."""
 

@@ -8,9 +8,10 @@
 The rule applies to each scope by itself: to the run's own code, and to each attempt at a step, a tool or a graph's
 task. The calls inside a finished step are never needed.
 
-Some stored calls are spare: those that have followed an error which is being retried, and those whose scope isn't
-known. The code may leave them out, but a new call of the same function waits until they have been repeated. A call
-that the code has cut off becomes spare if the code comes to rest before it.
+Some stored calls are spare: those that have followed an error which is being retried, those that a tool has made before
+it asked its framework for an approval, and those whose scope isn't known. The code may leave them out, but a new call
+of the same function waits until they have been repeated. A call that the code has cut off becomes spare if the code
+comes to rest before it.
 
 Whether a call may proceed follows from the stored calls alone. `rest.py` only decides when a hold is declared.
 """
@@ -144,7 +145,7 @@ class Journal:
             follows_error = each.seq > retried_since or notes.follows_retried_failure(each.seq)
             if has_failed or (may_be_retried and each.origin.in_handler == OWN_ERROR):
                 self._add_spare(cursor, each, is_harmless=True)
-            elif follows_error or each.is_unplaced:
+            elif follows_error or each.is_unplaced or each.origin.scope_id != scope.id:
                 self._add_spare(cursor, each, is_harmless=bool(each.origin.in_handler or self._cut_of(each.name)))
             else:
                 cursor.required.append(each)

@@ -60,13 +60,13 @@ def package_of(scope: Scope) -> str:
     return execution.package if (execution := execution_of(scope)) else ""
 
 
-def data_digest(value: object, scope: Scope, *, is_whole: bool = False) -> str:
-    """Return a digest of `Snapshot` for plain data or one of the program's own objects, and "" for anything else."""
+def data_digest(value: object, scope: Scope) -> str:
+    """Return `Snapshot.data` for plain data or one of the program's own objects, and "" for anything else."""
     package = package_of(scope)
     is_plain = value is None or isinstance(value, (*SCALARS, dict, list, tuple, set, deque, SimpleNamespace))
     if is_plain or not is_of_library(value, package):
         with suppress(Exception):  # Another thread is changing it, or a proxy in it refuses to be read.
-            return _digest(value, package, is_whole=is_whole)
+            return _digest(value, package, is_whole=False)
     return ""
 
 
@@ -105,7 +105,7 @@ def checked_callback(name: str, place: JSON, context: object) -> Iterator[None]:
 
 
 async def check_context(scope: Scope, label: str, context: object) -> None:
-    """Hold a strict run before a tool or a graph gets a context or a variable that lacks such a change."""
+    """Hold the run before a tool or a graph gets a context or a variable that lacks such a change."""
     execution = execution_of(scope)
     if execution and not (execution.cancellation.is_wanted or any(each.has_lost for each in contestants_in(scope))):
         call = Call(scope.caller(), label, "")

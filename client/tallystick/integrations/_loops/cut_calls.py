@@ -13,10 +13,10 @@ from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.runs.current import CURRENT
+from tallystick.runs.history import StoredCall
 from tallystick.runs.log import BEGIN_AFTER_S
 from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope
-from tallystick.runs.history import StoredCall
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.uncounted_calls import counts_models
 

@@ -17,7 +17,7 @@ from tallystick.runs.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution, execution_of
 
 _LATE_CANCEL_S: Final = 60.0
@@ -85,7 +85,7 @@ def forget_ends_before_retry(scope: Scope) -> None:
 def _note_overtaken(scope: Scope, execution: Execution, loop_id: JSON) -> None:
     replay, key = scope.run.replay, digest_of(["overtaken", loop_id])  # The loop may have got another turn meanwhile.
     own = set(contestants_in(scope))  # Of any other race only the end is held back, which can't change its winner.
-    calls = (each for each in execution.cancellation.progress.open.values() if own.issuperset(each.contestants))
+    calls = (each for each in execution.cancellation.open.values() if own.issuperset(each.contestants))
     own_races = {each.race for each in own}
     ends = (end for race, (end, outer) in scope.order.open_races.items() if race not in own_races and outer <= own)
     overtaken = (each.key for each in calls if not replay.has_result(each.name))
@@ -128,7 +128,6 @@ class LoopEnd:
                 self._notes.withdraw([note])
             yield name
         except asyncio.CancelledError as cancel:
-            scope.cancelled = ""  # `close` decides whether this needs a warning.
             if is_own_cancel(cancel, cancels_before) and not is_cut_for_good(scope):  # No replay may wait for that.
                 self._unfinished.pop(name, None)
             raise
@@ -151,12 +150,10 @@ class LoopEnd:
         """Return whether a retry has dropped the rejected result of this call."""
         return bool(self._note("rejected", name) and not self._note("stands", name))
 
-    async def reject(self, error: Exception, names: list[str]) -> None:
+    def reject(self, error: Exception, names: list[str]) -> None:
         """Let these results stand only while the code handles the error. A retry makes their calls again."""
-        if names and not self._note("stands", names[0]):
-            with outside_runs():
-                if await self._scope.run.replay.stored.unasked_after(self._scope, names[0]):
-                    return  # Earlier code has accepted them, and its later results wouldn't fit new ones.
+        if names and not self._note("stands", names[0]) and self._scope.run.replay.journal.is_behind(self._scope):
+            return  # Earlier code has accepted them, and its later results wouldn't fit new ones.
         self._forget_with(error, [self._add("stands", name) for name in names])
         for name in names:
             self._add("rejected", name)
@@ -171,7 +168,6 @@ class LoopEnd:
         if not isinstance(error, Exception | None):  # Its caller gets another error, so a retry forgets these calls.
             if scope.run.replay.has_races and any(each.is_stopped for each in contestants_in(scope)):
                 return
-            scope.cancelled = next(iter(self._unfinished.values()))
             if not execution or scope.inside or execution.cancellation.is_delivered:
                 return
             retries = execution.retries

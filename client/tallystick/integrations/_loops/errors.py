@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
 from tallystick.runs.http_errors import is_transient
 from tallystick.runs.scope import Scope
@@ -40,3 +41,13 @@ def ends_turn(refusal: Refused) -> bool:
 def unsupported(name: str, what: str, remedy: str) -> Invalid:
     """Return the error for something whose work a replay would repeat."""
     return Invalid(f"agent {name!r} cannot be made durable with {what}. {remedy}", metadata={"loop": name})
+
+
+def check_own_reply(name: str, stored: dict[str, JSON], *, is_openai: bool) -> None:
+    """Refuse a reply of the other adapter. Those for OpenAI's SDK and Pydantic AI give their calls the same names."""
+    if ("output" in stored) != is_openai:
+        raise Invalid(
+            f"agent {name!r} has begun its turn in this run with another framework, whose stored replies it can't "
+            "use. Retry the run with the earlier code, and give the new workflow another name",
+            metadata={"loop": name},
+        )

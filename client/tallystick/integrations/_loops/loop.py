@@ -1,7 +1,7 @@
 """One run of a framework's agent: its model calls, its tool calls and their approvals.
 
-Each call of a loop is a step. Its label, the `id` of its loop and its place in that loop identify it, and nothing else
-is stored beside its result. Open runs find their results by these three, so they are a format.
+Each call of a loop is a step. Its label, the `id` of its loop and its place in that loop identify it. Open runs find
+their results by these three, so they are a format. `inputs.py` chooses the `id`.
 """
 
 from __future__ import annotations
@@ -14,21 +14,15 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Final, cast
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
+from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, encode
-from tallystick._model.outline import outline
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import check_context
 from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loops.call_names import first_call_name, place_digest
-from tallystick.integrations._loops.changes import (
-    ToolCalls,
-    call_checked,
-    check_before_approval,
-    check_replaced_steps,
-)
 from tallystick.integrations._loops.cut_calls import has_model_budget, warn_of_lost_calls
 from tallystick.integrations._loops.ends import (
     LoopEnd,
@@ -37,7 +31,7 @@ from tallystick.integrations._loops.ends import (
     is_cut_for_good,
 )
 from tallystick.integrations._loops.errors import is_outage
-from tallystick.integrations._loops.inputs import Background, LoopInput
+from tallystick.integrations._loops.inputs import LoopInput
 from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
 from tallystick.integrations._loops.missed_turns import MissedTurns
 from tallystick.integrations._loops.moved_keys import has_taken_key
@@ -46,27 +40,25 @@ from tallystick.integrations._loops.options import (
     LoopOptions,
 )
 from tallystick.integrations._loops.parallel_tools import ParallelTools
-from tallystick.integrations._loops.ports import PortCheck
 from tallystick.integrations._loops.races import check_race, take_count
 from tallystick.integrations._loops.remembered_end import RememberedEnd
 from tallystick.integrations._loops.reruns import Reruns
-from tallystick.integrations._loops.series import Series
+from tallystick.integrations._loops.tool_calls import ToolCalls
+from tallystick.integrations._loops.tool_checks import call_checked
 from tallystick.integrations._loops.tool_portal import ToolPortal
 from tallystick.runs.call import Call
-from tallystick.runs.labels import APPROVAL, is_of_program
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.identity import call_key
-from tallystick.runs.identity import call_name, call_parts
-from tallystick.runs.notes import BEGUN, DIVERGED, FAILURE, KEPT, Notes
+from tallystick.runs.history import StoredCall
+from tallystick.runs.identity import call_key, call_name, call_parts
+from tallystick.runs.notes import BEGUN, FAILURE, Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.races.contestants import contestants_in, contestants_of
 from tallystick.runs.retries.failed_calls import warn_before_repeat
 from tallystick.runs.retry import RetryPolicy
-from tallystick.runs.scope import Action, Scope
+from tallystick.runs.scope import Action, Scope, outside_runs
 from tallystick.runs.step_function import step_function
-from tallystick.runs.history import StoredCall
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
@@ -75,7 +67,6 @@ from tallystick.workflows.uncounted_calls import note_durable_loop, watching_cal
 
 REFUSED: Final = "This tool call was refused, and has not been made."
 DECLINED: Final = "A person has declined this tool call."
-DECLINED_REPEAT: Final = "A person has declined to repeat this tool call. Its effect may already have happened."
 NO_RESULT: Final = "The turn ended before this call had a result. Its effect may or may not have happened."
 NOT_MADE: Final = "The turn ended before this call could begin, so it has not been made."
 UNRELEASED: Final = "This call has finished, but the turn ended before its result was released."
@@ -90,7 +81,6 @@ _EMITTED_CHARS: Final = 32_000  # So many fit into one value of the output, howe
 
 SCOPES_WITH_LOOPS: Final[WeakSet[Scope]] = WeakSet()
 _open_loops: Final[set[tuple[Scope, str]]] = set()
-_series: Final[WeakKeyDictionary[Scope, dict[str, Series]]] = WeakKeyDictionary()
 _HOOKS: Final[ContextVar[tuple[Loop, JSON] | None]] = ContextVar("tallystick_hooks", default=None)
 """The loop whose hooks this task runs, and the tool call or guardrail that they belong to."""
 
@@ -102,15 +92,10 @@ class Loop:
     name: str
     id: JSON
     scope: Scope | None = None
-    check_order: Callable[[object], None] = lambda _details: None
-    """Takes what the loop was given beside its prompt. It raises `Invalid` if both were stored for another loop."""
     end: LoopEnd | None = None
     options: LoopOptions | None = None
-    input_digest: str = ""
-    """Is stored in the origins of its calls, so that `keep` can't give a call the result of a different turn."""
     is_subagent: bool = False
     """It runs within another loop of the same run."""
-    port_check: PortCheck | None = None
     given: LoopInput | None = None
     parallel_tools: ParallelTools = field(default_factory=ParallelTools)
     missed_turns: MissedTurns = field(default_factory=MissedTurns)
@@ -118,15 +103,15 @@ class Loop:
     _last_calls: dict[str, tuple[str, Any]] = field(default_factory=dict)
     """By their names, the label and the result of the last model call and of each call since."""
     _labels: set[str] = field(default_factory=set)
-    _names: set[str] = field(default_factory=set)
-    """The names of its calls. If a person has let one keep a stored call, others may be stored under old names too."""
     _may_have_run: dict[str, bool] = field(default_factory=dict)
     """By their places, the tool calls that are known to wait for an approval or a permit, or that may have run."""
     _answers: dict[str, object] = field(default_factory=dict)
     """The answers to approvals, by their places."""
-    _repeats: set[str] = field(default_factory=set)
-    """The places of the approvals whose calls replace stored ones."""
     _open_calls: dict[str, OpenCall] = field(default_factory=dict)
+
+    @property
+    def input_digest(self) -> str:
+        return self.given.digest if self.given else ""
 
     @cached_property
     def tool_calls(self) -> ToolCalls:
@@ -134,7 +119,7 @@ class Loop:
 
     @cached_property
     def earlier_end(self) -> RememberedEnd:
-        return RememberedEnd(self.scope or _scope(), self.name, self.id, self.tool_calls, self.unsaved)
+        return RememberedEnd(self.scope or _scope(), self.name, self.id, self.tool_calls)
 
     @cached_property
     def reruns(self) -> Reruns:
@@ -169,7 +154,6 @@ class Loop:
         only_asks: bool = False,
         is_blocking: bool = False,
         on_outcome: Callable[[Any], None] | None = None,
-        background: Background | None = None,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
@@ -179,24 +163,16 @@ class Loop:
             arguments: those that the model has chosen for that tool.
             context: what the tool or the graph gets from the program, such as dependencies.
             is_approved: the tool has got an approval. If it had asked for that itself, it keeps its steps and key.
-            is_effect: the call stands for later effects, so a replay is checked here as it is before a tool.
+            is_effect: the call stands for later effects.
             only_asks: `body` asks a question for the framework, and does nothing else.
             is_blocking: the tool is a plain function, which may finish after the run's cancel.
             on_outcome: gets the result whenever it becomes known, even if a cancel then keeps it from the caller.
-            background: the turn's instructions, history and tools, at the first call that uses them.
         """
         outer, cut = _scope(), asyncio.Event()
-        if self.given and not self._labels:
-            await self.find_turn(label, place)
-            await self.given.check(label, place)
-        if self.given and background:
-            await self.given.check_background(label, place, background)
-        end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         given = None if self._labels else self.given
-        if not (self._labels or self.has_begun(label, place)):
-            await check_replaced_steps(outer, self.name, has_key=bool(cast("list[JSON]", self.id)[1]))
-        if self.port_check and (is_tool or is_effect):
-            await self.port_check.before_effect(label, is_stored=self.has_begun(label, place))
+        if given:
+            self.find_turn(label, place)
+        end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         self.check_not_ended(label, place)
         runs_program = is_tool or (may_suspend and not (only_asks or is_effect))
         if runs_program and outer.run.replay.lost_changes.concerns(context) and not self.replays_outcome(label, place):
@@ -206,11 +182,7 @@ class Loop:
         self._labels.add(label)
         if self.options and self.options.price is None and (paying := execution_of(outer)):
             paying.unpriced_calls.add(label)
-        self._names.add(first := self._first_name(label, place))
-        if is_tool or label.startswith(APPROVAL):
-            self.tool_calls.reach(place)
-        elif label == f"model/{self.name}":
-            self.tool_calls.check_reached()
+        first = self._first_name(label, place)
         note_unsaved = None
         if is_tool and self.scope and not self.has_begun(label, place):
             note_unsaved = partial(self.unsaved.add, self.description, label, first)
@@ -265,18 +237,15 @@ class Loop:
             is_budgeted=label == f"model/{self.name}" and has_model_budget(outer),
             loop_input=self.input_digest,
             tool_input=model_output_digest(arguments),
+            further_arguments=given.arguments if given else {},
             only_asks=only_asks,
             on_admitted=note_unsaved,
-            turn_input=given.to_store if given else "",
             may_clean_up=runs_program,
         )
-        earlier = self.earlier_end if outer is self.scope and self.earlier_end.is_known else None
-        is_doomed = bool(earlier and earlier.had_failed)
+        is_doomed = outer is self.scope and self.earlier_end.had_failed
         async with end.calling(label, self._digest(label, place), is_doomed=is_doomed) as name:
-            if earlier and not outer.run.replay.notes.get(KEPT, digest_of(first)):
-                has_begun, has_outcome = self.has_begun(label, place), self.replays_outcome(label, place)
-                if earlier.contradicts_call(label, place, has_begun=has_begun, has_outcome=has_outcome):
-                    step = replace(step, is_effect=True)  # A strict run is held before the call is paid for.
+            if self.given and self.given.is_allowed:  # One decision covers the whole turn.
+                outer.run.replay.journal.decisions.allow.add(digest_of(name))
             if label == f"model/{self.name}":
                 self._replies.append(name)
                 self._last_calls.clear()
@@ -289,8 +258,8 @@ class Loop:
                     result = await outer.run.call_async(outer, step.call((self.id, place, attempt), {}))
             except asyncio.CancelledError:
                 cut.set()
-                if is_tool and attempted and attempted.effects and (execution := execution_of(outer)):
-                    execution.control.abandoned.add_tool(attempted.effects, label, attempted.inside)
+                if is_tool and attempted and (execution := execution_of(outer)):
+                    execution.control.abandoned.add_tool(attempted, label, attempted.inside)
                 if self.options and not attempted and is_cut_for_good(outer):
                     warn_of_lost_calls(outer, name, self.options)
                 raise
@@ -300,8 +269,6 @@ class Loop:
                     notes.add(BEGUN, _outage_key(notes, name), {})  # A replayed error lacks its causes.
                 raise
             self._last_calls[name] = label, result
-            if given:
-                given.note_first_call(name)
             if call := self._open_calls.pop(name, None):
                 call.on_outcome(result)
             return result
@@ -314,8 +281,9 @@ class Loop:
         """Return whether a retry continues this turn, and it was the run's last. A batch has saved the later ones."""
         if not (self.scope and self._replies and (replay := self.scope.run.replay).retries):
             return False
-        was_begun = self._replies[0] in replay.stored.by_name
-        return was_begun and not replay.stored.oldest_unasked(self.scope.chain[0], f"model/{self.name}")
+        root, stored = self.scope.chain[0], replay.stored
+        has_later_turns = any(each.is_unasked(root) for each in stored.with_label(f"model/{self.name}"))
+        return self._replies[0] in stored.by_name and not has_later_turns
 
     @property
     def last_reply(self) -> str:
@@ -346,28 +314,29 @@ class Loop:
         try:
             result = await work
         except Exception as error:
-            if not self.earlier_end.is_cancel_due(error) or self._has_kept_calls():
+            if not self.earlier_end.is_cancel_due(error):
                 raise
             first_error = error
         else:
-            if self.earlier_end.contradicts_result() or self.has_begun(f"agent/{self.name}/finish", None):
-                await self._call_nothing("finish", is_effect=True)  # A strict run is held before the turn is saved.
+            self.earlier_end.repeat_framework_error()
+            await self._repeat_old_mark("finish", None)
             return result
         await self._call_nothing("end")  # Within the handler, the run would be held for a new error.
         raise first_error
 
     async def before_return(self) -> None:
         """Give a replay the run's cancel within a turn that hadn't ended. Its next call may be that of a `finally`."""
-        if self.earlier_end.is_cancel_due(None) and not self._has_kept_calls():
+        if self.earlier_end.is_cancel_due(None):
             await self._call_nothing("end")
 
-    async def _call_nothing(self, name: str, place: JSON = None, *, is_effect: bool = False) -> None:
-        """Make a step that does nothing, since only a new call can get a replay's cancel or be held."""
-        await self.call(f"agent/{self.name}/{name}", place, partial(asyncio.sleep, 0), ONE_ATTEMPT, is_effect=is_effect)
+    async def _call_nothing(self, name: str, place: JSON = None) -> None:
+        """Make a step that does nothing, since only a call can get a replay's cancel."""
+        await self.call(f"agent/{self.name}/{name}", place, partial(asyncio.sleep, 0), ONE_ATTEMPT)
 
-    def _has_kept_calls(self) -> bool:
-        notes = (self.scope or _scope()).run.replay.notes
-        return any(notes.get(KEPT, digest_of(name)) for name in self._names)
+    async def _repeat_old_mark(self, name: str, place: JSON) -> None:
+        """A release before 0.5.0 has stored such a step where changed code went on, so the history has it."""
+        if self.has_begun(f"agent/{self.name}/{name}", place):
+            await self._call_nothing(name, place)
 
     def note_error(self, scope: Scope, error: Exception) -> None:
         """Take the error that has ended the loop. A refusal before its first call says nothing about how it ends."""
@@ -376,23 +345,18 @@ class Loop:
         self.earlier_end.note_error(error, self._last_calls)
         self.parallel_tools.warn_of_cut_calls(scope, error)
 
-    async def find_turn(self, label: str, place: JSON) -> None:
+    def find_turn(self, label: str, place: JSON) -> None:
         """Before the loop's first call, choose its stored turn. Refuse one that may belong to a lost task."""
         scope = _scope()
         if self.given:
-            await self.given.find_turn(label, place)
-        if lost_tasks := scope.run.replay.divergence.lost_tasks:
+            self.given.find_turn(label, place)
+        if lost_tasks := scope.run.replay.lost_tasks:
             step = _STEP.call((self.id, place, None), {})
             lost_tasks.check(Call(scope.caller(), label, "", self._first_name(label, place), step=step))
 
     async def collect_outcomes(self) -> None:
         """After a cancel, pass to `on_outcome` what the store has for the calls that were cut off."""
         await collect_outcomes(self.scope or _scope(), self._open_calls)
-
-    @property
-    def may_be_saved(self) -> bool:
-        """Whether a turn that is cut off is known to belong to the conversation that the code has given it."""
-        return not (self.given and self.given.is_in_doubt)
 
     def note_saved_cut(self, results: Iterable[object]) -> None:
         """Record that the conversation has got a turn that was cut off, with these results for its tool calls."""
@@ -410,49 +374,39 @@ class Loop:
         text = f"agent {self.name!r} was cut off before {before}, so the model lacks it and may ask again"
         scope.run.replay.notes.warn(text, digest_of(["loss", scope.id, self.id]))
 
-    async def reject(self, error: Exception, has_failed: Callable[[Any], bool] = lambda _result: False) -> None:
+    def reject(self, error: Exception, has_failed: Callable[[Any], bool] = lambda _result: False) -> None:
         """Let a retry repeat the tool calls of the last reply that have failed, or that reply if it has led to none."""
         calls = self._last_calls
         tools = [name for name, (label, _) in calls.items() if label.startswith("tool/")]
         if self.end and any(result for _, result in calls.values()):
-            await self.end.reject(error, [name for name in tools if has_failed(calls[name][1])] if tools else [*calls])
+            self.end.reject(error, [name for name in tools if has_failed(calls[name][1])] if tools else [*calls])
 
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
         return self._stored(label, place) is not None
 
     async def readmit(self, tool: str, place: JSON, *, is_refused: bool) -> None:
-        """Take a guardrail's new result for a tool call that has begun. Hold a strict run before it overrules a no."""
-        begun = self._stored(label := f"tool/{tool}", place)
-        if is_overruled := is_refused and not self.replays_outcome(label, place):
-            problem = (
-                f"a guardrail of agent {self.name!r} now refuses a call of {tool!r} that had begun. Since its effect "
-                "may have happened, the call is made again with the same key if the run continues"
+        """Take a guardrail's new verdict on a tool call that has begun. Hold the run before it overrules a no."""
+        scope, label = _scope(), f"tool/{tool}"
+        if is_refused and not (self.replays_outcome(label, place) or is_cut_for_good(scope)):
+            message = (
+                f"A guardrail of agent {self.name!r} now refuses a call of {tool!r} that had begun, so its effect may "
+                "have happened. Cancel this run, or choose `repeat` to make the call again with the same key."
             )
-            _scope().run.replay.outdated.add_changed_turn(cast("StoredCall", begun), problem)
-        if is_overruled or self.has_begun(f"agent/{self.name}/readmit", place):
-            await self._call_nothing("readmit", place, is_effect=True)
-
-    def has_own_tool_calls(self) -> bool:
-        """Return whether the loop has called a tool, apart from the stored calls that a person has let it keep."""
-        scope = self.scope or _scope()
-        ids = (digest_of(name) for name in self._names if call_parts(name)[0].startswith("tool/"))
-        return any(each in scope.asked and not scope.run.replay.notes.get(KEPT, each) for each in ids)
-
-    def refusal_text(self, place: JSON) -> str:
-        """Return the text that the model gets for a tool call that a person has declined."""
-        return DECLINED_REPEAT if str(place) in self._repeats else DECLINED
+            key, execution = digest_of(["readmit", self._first_name(label, place)]), execution_of(scope)
+            with execution.suspension.calling(scope) if execution else nullcontext(), outside_runs():
+                await scope.run.replay.journal.confirm(scope, key, Divergence("refused_call", message, "", label))
+        await self._repeat_old_mark("readmit", place)
 
     def missing_result(self, place: JSON) -> str:
         """Return the text that the model gets for a tool call that has no result when the loop is cut off."""
         if self._answers.get(str(place), True) is not True:
-            return self.refusal_text(place)
+            return DECLINED
         scope = self.scope or _scope()
-        is_waiting = not (self._may_have_run.get(str(place), True) or self._has_kept_calls())
+        is_waiting = not self._may_have_run.get(str(place), True)
         return NOT_MADE if is_waiting and is_cut_for_good(scope) else NO_RESULT
 
     def _note_start(self, label: str, place: JSON, *, may_have_run: bool = False) -> None:
-        self._names.add(self._first_name(label, place))
         is_stored = self.has_begun(label, place)
         self._may_have_run[str(place)] = self._may_have_run.get(str(place)) or may_have_run or is_stored
 
@@ -574,36 +528,18 @@ class Loop:
                     "already taken its effect key. Check whether its effect is wanted"
                 )
             return True  # A deploy has added the approval since that call, which no answer could undo.
-        if not (made or notes.get(KEPT, digest_of(name))) and self.tool_calls.was_refused(f"approval/{tool}", place):
+        if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
-        keeps_approval = notes.get(KEPT, digest_of(self._first_name(f"approval/{tool}", place)))
         approved = self._approved_call(place, tool, arguments, schema, is_new=not was_asked)
         if is_dry_run() and self.awaits_approval(place, tool):
             approved.check_before_deploy()
         shown = approved.shown()
-        if not (was_asked or keeps_approval or is_hosted) and (kept := await self._kept_call(tool, place, arguments)):
-            was_approved = notes.get(BEGUN, _approval_key(kept, shown))
-            if was_approved or _scope().run.replay.has_result(kept):
-                _scope().record_call(kept)  # The call may wait for other approvals, whose checks must not find it.
-                return True
-        if notes.get(KEPT, digest_of(name)) or any(each.value["new"] == name for each in notes.of_kind(DIVERGED)):
-            self._repeats.add(str(place))
         asked = self._stored(f"approval/{tool}", place)
         was_answered = bool(asked and asked.step and asked.step.is_completed)
         self._note_start(f"tool/{tool}", place, may_have_run=was_answered and is_hosted)
         call = partial(self.call, on_outcome=lambda answer: self._answers.update({str(place): answer}))
         answer = await call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True)
-        if answer is True and not notes.get(BEGUN, key := _approval_key(name, shown)):
-            notes.add(BEGUN, key, {})
         return answer is True
-
-    async def _kept_call(self, tool: str, place: JSON, arguments: JSON) -> str:
-        """Return the name of the stored call that a person has let a tool call keep, or an empty string."""
-        scope, label, given = _scope(), f"tool/{tool}", model_output_digest(arguments)
-        step = replace(_STEP, label=label, name=label, is_tool=True, loop_input=self.input_digest, tool_input=given)
-        name = await check_before_approval(scope, step.call((self.id, place, None), {}), self.port_check)
-        is_made_again = self.end and self.end.is_made_again(self._first_name(label, place))
-        return "" if is_made_again else name
 
 
 def with_inherited(options: LoopOptions) -> LoopOptions:
@@ -635,11 +571,6 @@ def _outage_key(notes: Notes, name: str) -> str:
     return digest_of(["outage", failure.name if failure else name])
 
 
-def _approval_key(name: str, arguments: JSON) -> str:
-    """Return the key of the note which says that a person has approved these arguments for the named tool call."""
-    return digest_of(["approved", name, json.dumps(arguments, sort_keys=True, default=repr)])
-
-
 @contextmanager
 def open_loop(
     name: str,
@@ -656,7 +587,7 @@ def open_loop(
 
     Args:
         how: shows in errors how the adapter takes a key.
-        task: the one that runs the agent. With it, loops without a key must keep to one task and to their order.
+        task: the one that runs the agent. With it, loops without a key must keep to one task.
         prompt, context: its input. The context is what its tools get, such as dependencies.
         kind: identifies the loop instead of its name, so that all agents of this kind are counted together.
         options: those that its subagents inherit.
@@ -673,47 +604,26 @@ def open_loop(
         kind = digest_of([kind, owner])
     digest = digest_of(["loop", kind, key])
 
-    def refusal(problem: str, advice: str = "Give") -> Invalid:
+    def refusal(problem: str) -> Invalid:
         return Invalid(
             f"agent {name!r} is run {problem}, so a replay could swap its results. "
-            f"{advice} each of its runs a different key, with {how}. Use the id of its item, and not a position",
+            f"Give each of its runs a different key, with {how}. Use the id of its item, and not a position",
             metadata={"field": "key", "loop": name},
         )
 
-    def check_order(count: int, topic: str, details: object) -> None:
-        if series and count and series.has_moved(scope, count, topic, digest_of([topic, repr(prompt), repr(details)])):
-            changed = scope.run.replay.divergence.first_new
-            since = f" (the replay's first new call was {changed})" if is_of_program(scope, changed) else ""
-            advice = "Deploy the earlier code and retry this run. In a workflow with a new name, give"
-            if scope.inside:
-                advice = f"If its step or tool reads a list that can change, read that in a step of its own. {advice}"
-            raise refusal(f"in another order than before{since}", advice)
-        if series and count and topic == "prompt":
-            series.add_unordered(scope, count, "context", digest_of(outlined))
-
-    if (overlaps := (scope, digest) in _open_loops) or (scope.asked_done and not key):
-        raise refusal("twice at the same time" if overlaps else "after a call of done()")
+    if (scope, digest) in _open_loops:
+        raise refusal("twice at the same time")
     is_in_hook = any(each.scope is scope for each in around)  # The frameworks make tasks for hooks and guardrails.
     contestants = contestants_in(scope) if is_in_hook else contestants_of(scope, task)
     if key:
         check_race(scope, digest, name, contestants)
-    first = scope.counts.lowest_free(digest)
-    position, series = take_count(scope, digest, kind, key, contestants), None
-    if task and not key:
-        known = _series.setdefault(scope, {})
-        series = known[kind] = known.get(kind) or Series(scope, kind)
-        series.skip(first, position or scope.counts.lowest_free(digest))
-        if position and series.is_in_other_task(task, contestants) and not is_in_hook:
-            raise refusal("in several tasks")
-    input_digest = digest_of([repr(prompt), outlined := repr(outline(context))])
-    tasks = [task or asyncio.current_task(), *(each.caller for each in contestants), scope.run.main_task]
-    digests = input_digest, digest_of(repr(prompt))
-    given = LoopInput(scope, name, (kind, key, position), tasks, digests, check_order, series, context)
+    given = LoopInput(scope, digest, (kind, key, take_count(scope, digest, contestants)), prompt, context)
+    if task and not key and given.count and given.turns.is_in_other_task(task, contestants) and not is_in_hook:
+        raise refusal("in several tasks")
     own_end = LoopEnd(scope)
     end = next((each.end for each in around if each.scope is scope), own_end)  # A guardrail's loop ends with its agent.
     is_subagent = any(each.scope in scope.chain for each in around)
-    port_check = PortCheck(scope, name, given.id, contestants)
-    loop = Loop(name, given.id, scope, given.add, end, options, input_digest, is_subagent, port_check, given)
+    loop = Loop(name, given.id, scope, end, options, is_subagent, given)
     note_durable_loop()
     if execution := execution_of(scope):  # A hook may give this agent a reply before it has made any call.
         execution.control.direct_model_calls.check_captured(scope)
@@ -733,7 +643,6 @@ def open_loop(
         own_end.close(error)
         loop.reruns.note_failure()
         if isinstance(error, Exception):
-            given.note_failure()
             loop.note_error(scope, error)
             for warning in () if loop.unsaved.will_be_saved or is_dry_run() else loop.unsaved.warnings():
                 warn_once(warning)  # The run may go on for a long time, or be a plain one.

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from tallystick._model.digests import digest_of
+from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON
 from tallystick.integrations._loops.ends import is_cut_for_good
-from tallystick.runs.call import Call
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
@@ -30,11 +30,11 @@ class MissedTurns:
         self._calls: MissedCalls = None
 
     async def check(self, scope: Scope, loop_id: JSON, label: str, arguments_digest: str) -> None:
-        """Warn before a retry makes a tool call. Hold a strict run if one of those turns has made that call too."""
+        """Warn before a retry makes a tool call. Hold the run if one of those turns has made that call too."""
         replay, execution = scope.run.replay, execution_of(scope)
         if execution is None or is_cut_for_good(scope):
             return
-        call, key = Call(scope.caller(), label, ""), digest_of(["missed turns", scope.id, loop_id, replay.retries])
+        key = digest_of(["missed turns", scope.id, loop_id, replay.retries])
         with execution.suspension.calling(scope):
             if self.read:
                 with scope.order.looking(), execution.suspension.reaching_store():
@@ -42,12 +42,12 @@ class MissedTurns:
             if self._calls is None:
                 return
             if (label.removeprefix("tool/"), arguments_digest) in self._calls:
-                problem = (
-                    f"its retried turn calls {label}, and another turn has made that call with the same arguments "
-                    "since this one began. The model hasn't seen that turn, which may have served the same request"
+                message = (
+                    f"A retried turn calls {label}, and another turn has made that call with the same arguments since "
+                    "this one began. That turn may have served the same request. Cancel this run, or choose `repeat`."
                 )
                 with outside_runs():
-                    await replay.divergence.confirm(call, key, problem, "Cancel this run")
+                    await replay.journal.confirm(scope, key, Divergence("missed_turn", message, label))
         replay.notes.warn(
             "a retried turn has called tools without seeing the turns that were saved since it had begun. If one of "
             "those has served the same request, check whether an effect has happened twice. A step with once_per "

@@ -1,4 +1,7 @@
-"""Notice that a deploy has moved the effect of an unfinished tool or task into a step or out of one."""
+"""Stops a tool or a task that runs again before it acts with another key, or without an answer that it has waited for.
+
+Reading `effect_key` is no call, so the journal would notice such a change only after the effect.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from tallystick.workflows.execution import Execution
 def check_first_key(scope: Scope, label: str, *, is_own: bool) -> Invalid | None:
     """Store whether the first key that a scope uses is its own or that of a call in it. Any thread may call this.
 
-    If an earlier execution differed, warn, or return the error for a strict run.
+    If an earlier execution differed, return an error.
     """
     note = first_key_note(scope, scope.inside)
     if note and note.value["is_own"] == is_own:
@@ -29,18 +32,39 @@ def check_first_key(scope: Scope, label: str, *, is_own: bool) -> Invalid | None
     return None
 
 
+def check_own_key(scope: Scope, label: str) -> Invalid | None:
+    """Return an error if a scope takes its own key for the first time, and has stored calls left to repeat.
+
+    Any thread may call this, once the scope has its cursor.
+    """
+    replay, key = scope.run.replay, digest_of(["own key", scope.identity])
+    if replay.notes.get(BEGUN, key):
+        return None
+    stored = replay.stored.get(scope.identity)
+    # Releases before 0.5.0 noted only the first key.
+    may_have_taken = stored is not None and stored.is_old and has_taken_key(scope, scope.identity)
+    if replay.journal.is_behind(scope) and not may_have_taken:
+        return Invalid(
+            f"{label} takes its effect_key without a question or a step that it had reached, so it could ignore a no "
+            "or repeat an effect. If a deploy has caused this, deploy the earlier code and retry the run. If a "
+            "condition decides whether to make that call, compute it in a step",
+            metadata={"loop": ""},
+        )
+    _store(scope, key)
+    return None
+
+
 def refuse_once(scope: Scope, problem: str, remedy: str) -> Invalid | None:
-    """Return the error for a strict run whose tool or task is about to use a new key, or else log the problem.
+    """Return the error for a tool or a task that is about to use a new key.
 
     Unchanged code can get there too, as when it finds its payment made, so a retry after that error continues.
     """
     execution, key = cast("Execution", scope.run.execution), digest_of(["new key", scope.inside])
     note = scope.run.replay.notes.get(BEGUN, key)
-    if execution.is_strict:
-        if note is None or note.value["refused"] in (None, execution.retries):
-            _store(scope, key, refused=execution.retries)
-            return Invalid(f"{problem}. {remedy}", metadata={"loop": ""})
-        _store(scope, key, refused=None)  # A further change of its key is refused again.
+    if note is None or note.value["refused"] in (None, execution.retries):
+        _store(scope, key, refused=execution.retries)
+        return Invalid(f"{problem}. {remedy}", metadata={"loop": ""})
+    _store(scope, key, refused=None)  # A further change of its key is refused again.
     warn_once(problem)
     return None
 

@@ -12,7 +12,7 @@ from tallystick.runs.races.contestants import Contestant, contestants_in
 from tallystick.runs.scope import Scope
 
 
-def take_count(scope: Scope, digest: str, kind: str, loop_key: str, contestants: tuple[Contestant, ...]) -> int:
+def take_count(scope: Scope, digest: str, contestants: tuple[Contestant, ...]) -> int:
     """Return the count of the next loop, or 0 if its loser hadn't come so far before, and so can make no call."""
     notes, running = scope.run.replay.notes, [each for each in contestants if not each.is_stopped]
     races = [each.race for each in running]
@@ -27,8 +27,7 @@ def take_count(scope: Scope, digest: str, kind: str, loop_key: str, contestants:
     if any(each.has_lost and each.race not in stored for each in running):
         return 0
     if races != stored:
-        loop = [scope.id, digest_of(kind), digest_of([loop_key, scope.counts.lowest_free(digest)])]
-        notes.replace(BEGUN, key, {"races": races, "loop": loop})
+        notes.replace(BEGUN, key, {"races": races})
     return scope.counts.next(digest)
 
 
@@ -50,11 +49,3 @@ def check_race(scope: Scope, digest: str, name: str, contestants: tuple[Contesta
 
 def _note_key(scope: Scope, digest: str) -> str:
     return digest_of(["races", scope.id, digest, scope.counts.lowest_free(digest)])
-
-
-def loops_of_other_races(scope: Scope, contestants: tuple[Contestant, ...]) -> set[tuple[str, ...]]:
-    """Return the stored loops that a replay may skip, since it has reached their race and the caller isn't in it."""
-    own = {each.race for each in contestants}
-    values = [note.value for note in scope.run.replay.notes.of_kind(BEGUN)]
-    others = [each for each in values if scope.asked.intersection(each.get("races", ())) - own]
-    return {tuple(each["loop"][1:]) for each in others if each.get("loop", [])[:1] == [scope.id]}

@@ -31,7 +31,7 @@ class Reruns:
         _FAILED.setdefault(self._scope, {}).setdefault(self._request, []).append(self.turn)
 
     def check_key(self, part: str, action: Action, arguments: str = "") -> Invalid | None:
-        """Note that a task or tool uses an effect key, or return a strict run's error. Any thread may ask.
+        """Note that a task or tool uses an effect key, or return an error. Any thread may ask.
 
         Args:
             arguments: a digest of the tool's arguments, if a call with other ones is another effect.
@@ -47,7 +47,7 @@ class Reruns:
                 "tool_calls, or give the effect a step with once_per"
             )
             refused = notes.get(BEGUN, refusal := digest_of(["refused rerun", first, part, call]))
-            if execution.is_strict and (refused is None or refused.value["retries"] == execution.retries):
+            if refused is None or refused.value["retries"] == execution.retries:
                 self._note(refusal, retries=execution.retries)
                 return Invalid(f"{problem}. A retry of this run may repeat the effect", metadata={"loop": ""})
             run.warn(problem)

@@ -1,17 +1,20 @@
-"""Notice that a tool has changed its agent's context, or that a framework's timeout has counted one of its waits."""
+"""Checks a tool while it runs: its effect keys, its changes to the agent's context, and its framework's timeout."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final, cast
 
 from tallystick._model.json import JSON
+from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import check_skipped, find_change, snapshot
-from tallystick.integrations._loops.missed_answers import has_open_question
+from tallystick.integrations._loops.failed_tools import warn_of_wait_after_error
+from tallystick.integrations._loops.moved_keys import check_first_key, check_own_key
 from tallystick.integrations._loops.tool_variables import ToolVariables, check_skipped_tool
 from tallystick.runs.current import CURRENT
-from tallystick.runs.scope import Scope
+from tallystick.runs.identity import ASK, EVENT_WAITS
+from tallystick.runs.scope import Action, Scope
 from tallystick.runs.step_clock import StepClock
 
 HOOK_WARNING: Final = "hooks get the result of the tool {!r} as stored JSON or text, not as its object. Return JSON"
@@ -45,7 +48,7 @@ def checked_tool(name: str, function: object, context: object, timeout_s: float 
     found |= variables.find_change(f"the tool {name!r}")
     found |= find_change(scope, f"the tool {name!r}", context, before)
     is_late = timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s
-    if is_late and ((asks := has_open_question(scope)) or watch.has_waited):
+    if is_late and ((asks := _has_open_question(scope)) or watch.has_waited):
         when = "before its question was answered" if asks else "and has counted its wait for a permit of a limit"
         scope.run.warn(
             f"the framework's timeout has ended the tool {name!r} {when}. "
@@ -53,7 +56,40 @@ def checked_tool(name: str, function: object, context: object, timeout_s: float 
         )
 
 
+def _has_open_question(tool: Scope) -> bool:
+    replay = tool.run.replay
+    return any(each.label == ASK and not replay.has_result(each.name) for each in replay.stored.made_in([tool.inside]))
+
+
 def check_replayed_tool(function: object, context: object, stored: Mapping[str, Any]) -> None:
     """Give the run a warning if a replay has skipped a tool whose changes are missing now."""
     check_skipped(context, stored)
     check_skipped_tool(cast("Scope", CURRENT.get()), function, stored)
+
+
+async def call_checked(
+    scope: Scope, tool: str, body: Callable[[], Awaitable[object]], check_rerun: Callable[[Action], Invalid | None]
+) -> object:
+    """Make one attempt at a tool. Stop it before it acts without an answer, or repeats an effect with another key."""
+    has_used_key = False
+    refusal: Invalid | None = None
+
+    def check(action: Action) -> None:
+        nonlocal refusal, has_used_key
+        if action.uses_key and action.scope is scope:
+            is_own = action.name == scope.inside
+            refusal = refusal or check_rerun(action) or (check_own_key(scope, tool) if is_own else None)
+            if not (has_used_key or refusal):
+                has_used_key, refusal = True, check_first_key(scope, tool, is_own=is_own)
+        if refusal:
+            raise refusal
+        handling = scope.failures.own(action.handling) if action.label in EVENT_WAITS else None
+        if isinstance(handling, Exception) and scope.has_taken_key and not scope.failures.has_led_to(handling):
+            warn_of_wait_after_error(scope, tool)
+
+    scope.run.replay.journal.cursor(scope)  # A plain function reads it on another thread.
+    scope.on_call = check
+    result = await body()
+    if refusal:  # The tool or its framework has caught it.
+        raise refusal
+    return result

@@ -36,14 +36,12 @@ from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
-from tallystick.integrations._loops.errors import refusal_in, unsupported
+from tallystick.integrations._loops.errors import check_own_reply, refusal_in, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
 from tallystick.integrations._loops.hidden_results import HiddenResults
-from tallystick.integrations._loops.inputs import Background
-from tallystick.integrations._loops.loop import NO_RESULT, REFUSED, UNRELEASED, Loop
+from tallystick.integrations._loops.loop import DECLINED, NO_RESULT, REFUSED, UNRELEASED, Loop
 from tallystick.integrations._loops.made_defaults import check_defaults, with_first_defaults
 from tallystick.integrations._loops.options import LoopOptions
-from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
@@ -81,7 +79,7 @@ class DurableCopies:
         self.suspension: Suspended | None = None
         self.loop: Final = loop
         self.options: Final = options
-        self.input_verdicts: Final = InputVerdicts(loop.earlier_end.note_refused_input)
+        self.input_verdicts: Final = InputVerdicts()
         self.has_started = False
         self.has_guardrails = self.has_hooks = self.omits_reasoning_ids = False
         self.checks_output = False
@@ -90,14 +88,11 @@ class DurableCopies:
         """The streamed reply that may be that answer."""
         self._streamed_text = ""
         self.usage: object = None
-        self.history_ids: list[object] = []
         self.final_reply: list[dict[str, Any]] = []
         """The items of a complete reply that asks for no tool, unless a guardrail has to check it."""
         self._held_text: list[str] = []
         self._last_output: list[Any] = []
         self._has_handled_error = False
-        self._functions: dict[tuple[str, str], object] = {}
-        """By the names of an agent and its tool, the function of that tool."""
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
         self._hidden = HiddenResults(loop)
         self._agents: dict[int, Agent[Any]] = {}
@@ -250,7 +245,7 @@ class DurableCopies:
                 self.loop.emit(Response.model_construct(output=reply.output).output_text)
             return reply
 
-        reply = await self._reply(model, request, args, kwargs)
+        reply = await self._reply(model, request)
         if self.has_guardrails:
             self._held_text.append(Response.model_construct(output=reply.output).output_text)
         return reply
@@ -291,7 +286,7 @@ class DurableCopies:
         if self.checks_output and self.loop.scope and not self.loop.is_subagent:
             self.unchecked = ReplyText(self.loop, self.loop.scope, self._replies)
             self.unchecked.begin(f"model/{self.loop.name}", self._replies + 1)
-        reply = await self._reply(model, request, args, kwargs)
+        reply = await self._reply(model, request)
         response = Response.model_construct(id=reply.response_id, output=reply.output, usage=vars(reply.usage))
         if self.unchecked:
             self._streamed_text = response.output_text
@@ -302,7 +297,7 @@ class DurableCopies:
         goes_on = getattr(reply, "end_turn", None) is False
         yield cast("Any", model).with_turn_decision(event, end_turn=False) if goes_on else event
 
-    async def _reply(self, model: Model, request: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ModelResponse:
+    async def _reply(self, model: Model, request: Any) -> ModelResponse:
         async def attempt() -> object:
             name = str(getattr(model, "model", type(model).__name__))
             try:
@@ -318,13 +313,9 @@ class DurableCopies:
             more = {name: value for name in _REPLY_FIELDS if (value := getattr(reply, name, None)) is not None}
             return {"output": output, "usage": serialize_usage(reply.usage), "response_id": reply.response_id, **more}
 
-        instructions = args[0] if args else kwargs.get("system_instructions")  # A function may have made them.
-        topics = {"instructions": instructions, "conversation": self.history_ids}
-        background = Background(topics, self._functions.values())
-        call = partial(self.loop.call, background=None if self._replies else background)
         if not self._replies:
             await self._keep_input_blocked()
-        stored = await call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
+        stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])
@@ -342,7 +333,7 @@ class DurableCopies:
 
     async def _keep_input_blocked(self) -> None:
         """If a guardrail has ended the turn before its first model call, don't let a replay make that call."""
-        await self.loop.find_turn(label := f"model/{self.loop.name}", 1)
+        self.loop.find_turn(label := f"model/{self.loop.name}", 1)
         if self.loop.earlier_end.had_failed and not self.loop.has_begun(label, 1):
             await self.input_verdicts.wait()
             self.loop.earlier_end.repeat_framework_error()
@@ -362,7 +353,6 @@ class DurableCopies:
             return _copy(tool, on_approval_request=self._approve_hosted)
         if not isinstance(tool, FunctionTool):
             return tool
-        self._functions[agent.name, tool.name] = getattr(tool, "__wrapped__", None)
         # Unlike an interruption, a guardrail can wait for the person in the middle of a stream or of a subagent.
         approval: Any = agents.ToolInputGuardrail(partial(self._approve, tool), name="approval")
         guardrails: list[Any] = [
@@ -521,7 +511,7 @@ class DurableCopies:
             if not await self._in_tool(
                 loop.approve(place, tool.name, parsed_arguments(arguments), tool.params_json_schema)
             ):
-                return ToolGuardrailFunctionOutput.reject_content(loop.refusal_text(place))
+                return ToolGuardrailFunctionOutput.reject_content(DECLINED)
         return ToolGuardrailFunctionOutput.allow()
 
     async def _in_tool[T](self, call: Awaitable[T]) -> T:

@@ -17,10 +17,9 @@ type _Run = Callable[..., Awaitable[InputGuardrailResult]]
 
 
 class InputVerdicts:
-    """The input guardrails of one loop. `on_objection` is called if one of them trips or fails."""
+    """The input guardrails of one loop."""
 
-    def __init__(self, on_objection: Callable[[], None]) -> None:
-        self._on_objection = on_objection
+    def __init__(self) -> None:
         self._undecided = 0
         self._objection: BaseException | None = None
         self._decided = asyncio.Event()
@@ -70,5 +69,3 @@ class InputVerdicts:
             self._undecided, self._objection = self._undecided - 1, objection
             if objection or not self._undecided:
                 self._decided.set()
-            if isinstance(objection, Exception):
-                self._on_objection()

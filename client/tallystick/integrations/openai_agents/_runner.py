@@ -16,7 +16,6 @@ from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunS
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
 from tallystick._current_run import current_run
-from tallystick._model.outline import outline
 from tallystick.integrations._loops.ends import saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled, unsupported
 from tallystick.integrations._loops.loop import open_loop, with_inherited
@@ -51,18 +50,13 @@ async def run_agent(
 
     Subagents are made durable through the SDK's experimental interface for its default runner.
 
-    If a deploy changes the agent's name or the key after the session has got the turn, the model is called again, but
-    the session keeps only the saved turn. The run has a warning if the new answer differs. If the input or the context
-    has changed too, or a tool is called again, the session gets both turns, also with a warning.
-
     A retried turn keeps the history that it had read. If the session has got another turn since and this one calls a
-    tool, the run gets a warning. A strict run is held before a call that the other turn has made too.
+    tool, the run gets a warning. It is held before a call that the other turn has made too.
     Neither is checked if the run itself has begun later turns, as a batch does.
 
     If a tool's guardrail has refused a call or hidden its result, a replay or a retry gives the model the same text,
     even if that guardrail now decides otherwise. This doesn't hold for a text of more than 200,000 characters. If a
-    guardrail refuses a call that had begun but hasn't finished, a strict run is held. Other runs get a warning and make
-    that call again, since its effect may already have happened.
+    guardrail refuses a call that had begun but hasn't finished, the run is held, since the effect may have happened.
 
     If a turn is cut off, an answer that output guardrails have yet to pass is neither saved nor left in the run's
     output. A final answer that comes from a tool, as with `stop_on_first_tool`, isn't in the output, so `emit` it.
@@ -163,9 +157,8 @@ async def _run[ResultT: (RunResult, RunResultStreaming)](
             raise
         except Exception as error:
             if isinstance(error, agents.ModelBehaviorError) and not copies.loop.has_outage:
-                copies.loop.tool_calls.check_reached()
                 await copies.loop.withdraw_text(only_last=True)
-                await copies.loop.reject(error)
+                copies.loop.reject(error)
                 raise
             _drop_unchecked(copies, session)
             if copies.loop.has_outage:
@@ -177,7 +170,7 @@ async def _run[ResultT: (RunResult, RunResultStreaming)](
 
 
 async def _save_so_far(copies: DurableCopies, session: TurnSession | None) -> None:
-    if session is None or not (saves_cut_turn(copies.loop.scope) and copies.loop.may_be_saved):
+    if session is None or not saves_cut_turn(copies.loop.scope):
         return
     reply = copies.final_reply if is_cancelled(copies.loop.scope) else []
     await copies.loop.collect_outcomes()
@@ -215,11 +208,12 @@ def _durable(
     if isinstance(context, agents.RunContextWrapper):  # `as_tool` passes one, with counts that differ in a replay.
         context = context.context
     with open_loop(agent.name, key, how, task=task, prompt=prompt, context=context, options=steps) as loop:
-        session_id, model = getattr(options.get("session"), "session_id", None), config.model or agent.model
-        details = [agent.instructions, getattr(model, "model", model), session_id, options.get("conversation_id")]
-        loop.check_order([outline(details), outline(context)])
+        session_id = getattr(options.get("session"), "session_id", None)
+        history_ids = [session_id, options.get("conversation_id"), options.get("previous_response_id")]
+        if loop.given:
+            functions = [getattr(each, "__wrapped__", None) for each in agent.tools]
+            loop.given.add({"conversation": history_ids}, functions)
         copies = DurableCopies(loop, steps, around := _AROUND.get())
-        copies.history_ids = [session_id, options.get("conversation_id"), options.get("previous_response_id")]
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
         copies.checks_output = bool(config.output_guardrails)
         copies.omits_reasoning_ids = config.reasoning_item_id_policy == "omit"

@@ -6,14 +6,14 @@ import inspect
 import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from agents import RunContextWrapper, Session, TResponseInputItem
 from agents.memory import resolve_session_limit
 
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
+from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.loop import (
     KEPT_PLACEHOLDER,
     NO_RESULT,
@@ -23,11 +23,10 @@ from tallystick.integrations._loops.loop import (
 )
 from tallystick.integrations._loops.missed_turns import MissedCalls
 from tallystick.integrations.openai_agents._copies import parsed_arguments
-from tallystick.integrations.openai_agents._saved_turns import SavedTurns
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import RetryPolicy
-from tallystick.runs.scope import CURRENT, outside_runs
+from tallystick.runs.scope import CURRENT, Scope, outside_runs
 
 _ALL: Final = 2**31 - 1
 _OF_CALLS: Final = (
@@ -46,8 +45,6 @@ class TurnSession:
         self.session_id = session.session_id
         self.session_settings = getattr(session, "session_settings", None)
         self._session, self._loop = session, loop
-        name = session.agent_name if isinstance(session, TallystickSession) else str(session.session_id)
-        self._saved = SavedTurns(loop, name)
         self._items: list[TResponseInputItem] = []
         self._earlier: dict[int | None, list[TResponseInputItem]] = {}
         self._has_ended = False
@@ -74,17 +71,28 @@ class TurnSession:
         else:  # With a limit, the turn has read only the end of the history.
             ends = (end for end in range(len(items), 0, -1) if items[end - 1] == seen[-1])
             start = next((end for end in ends if items[max(0, end - len(seen)) : end] == seen), len(items))
-        return _without(items[start:], await self._saved.own_parts())
+        return _without(items[start:], await self._own_parts())
+
+    async def _own_parts(self) -> list[Any]:
+        """Return the items that the session has got of this turn each time that it was cut off."""
+        scope, items = cast("Scope", self._loop.scope), list[Any]()
+        for number in itertools.count(1):
+            name = first_call_name("session/read", f"part {number}", scope.identity, self._loop.id)
+            with outside_runs():
+                found = await scope.run.replay.log.find(name)
+            if not (found and found.is_completed):
+                break
+            items += cast("list[Any]", found.result["whole"] if isinstance(found.result, dict) else found.result)
+        return items
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         limit = resolve_session_limit(limit, self.session_settings)
         if limit not in self._earlier:
             items = await self._read(limit)
             if limit is None:  # The whole history would make each turn larger than the one before.
-                length = await self._saved.read("length", len(items))
-                self._earlier[limit] = items[: await self._first("length", length)]
+                self._earlier[limit] = items[: await self._first("length", len(items))]
             else:
-                self._earlier[limit] = await self._first(limit, await self._saved.read(limit, items))
+                self._earlier[limit] = await self._first(limit, items)
         items = self._earlier[limit] + self._items
         return items if limit is None else items[max(0, len(items) - limit) :]
 
@@ -125,11 +133,6 @@ class TurnSession:
             items += reply
         if not self._has_ended:
             items = _with_closed_approvals(items)
-        if not (self._writes or self._saved.has_own_write()):
-            has_acted = self._loop.has_own_tool_calls() or any(each.get("type") == "mcp_call" for each in items)
-            if not has_acted and await self._saved.stand_in(items, self.store if self._has_ended else None):
-                return
-            await self._saved.note_passed()
         whole = items
         for number in itertools.count(1):
             part = f"part {number}"
@@ -144,7 +147,6 @@ class TurnSession:
             if items is not whole and self._loop.scope and self._has_outdated_result(whole):
                 self._loop.scope.run.replay.notes.warn(KEPT_PLACEHOLDER)
             await self._add(None, items)
-            await self._saved.store_stand_in()
 
     def _has_outdated_result(self, whole: list[Any]) -> bool:
         """Return whether a part of the turn has a placeholder for a tool call that has a real result by now."""
@@ -177,7 +179,7 @@ class TurnSession:
         items, start = self._writes[part]
         key = digest_of([scope.run.effect_seed, scope.id, self._loop.id, part]) if scope and scope.run.workflow else ""
 
-        async def add() -> JSON:
+        async def add() -> None:
             if step := CURRENT.get():  # After a kill, changed code must see that the session may have this turn.
                 await step.run.replay.log.store_begin(step.inside)
             if isinstance(session, TallystickSession) and (run := current_run()):
@@ -186,7 +188,6 @@ class TurnSession:
                 stored = await self._read(_ALL)
                 if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):
                     await session.add_items(items, **self._options)
-            return None if part else self._saved.receipt(self._items)
 
         await self._loop.call("session/add", part, add, RetryPolicy())
         if items and not isinstance(session, TallystickSession) and not await self._read(1):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
@@ -31,7 +31,6 @@ from pydantic_ai.capabilities import AbstractCapability, UseThreadExecutor
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry, UnexpectedModelBehavior, UserError
 from pydantic_ai.messages import (
     AgentStreamEvent,
-    ModelMessage,
     ModelResponse,
     NativeToolCallPart,
     PartDeltaEvent,
@@ -46,7 +45,7 @@ from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
-from pydantic_ai.tools import ToolApproved, ToolDenied
+from pydantic_ai.tools import ToolApproved
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError, to_jsonable_python
@@ -54,20 +53,17 @@ from pydantic_core import PydanticSerializationError, to_jsonable_python
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._model.outline import outline
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import TallystickError
 from tallystick.integrations._loops.cut_calls import has_model_budget
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
-from tallystick.integrations._loops.errors import is_cancelled, is_outage, unsupported
+from tallystick.integrations._loops.errors import check_own_reply, is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
-from tallystick.integrations._loops.inputs import Background
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
 from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
 from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
 from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
-from tallystick.integrations._loops.ports import check_own_reply
 from tallystick.integrations._loops.reply_text import ReplyText
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
@@ -78,7 +74,7 @@ from tallystick.integrations.pydantic_ai._checks import (
     has_tool_hooks,
     watch_validators,
 )
-from tallystick.integrations.pydantic_ai._cut_turns import has_cuts, last_cut
+from tallystick.integrations.pydantic_ai._cut_turns import has_cuts
 from tallystick.integrations.pydantic_ai._hooked_results import keep_hooked_results, keep_refusals
 from tallystick.integrations.pydantic_ai._inserted_turns import note_turn
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
@@ -148,6 +144,7 @@ class _AgentRun:
 
 _RUNNING: Final[ContextVar[_AgentRun | None]] = ContextVar("tallystick_pydantic_ai_loop", default=None)
 _RAW_OUTPUT: Final[ContextVar[object]] = ContextVar("tallystick_pydantic_ai_output", default=None)
+_FUNCTIONS: Final[ContextVar[Sequence[object]]] = ContextVar("tallystick_pydantic_ai_tools", default=())
 _CALLER: Final[ContextVar[object]] = ContextVar("tallystick_pydantic_ai_caller", default=None)
 
 
@@ -172,7 +169,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     tool that reports its own usage gets no such warning.
 
     A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
-    dataclasses and models, a strict run is held before its next tool or effect, and `repeat` continues without them. A
+    dataclasses and models, the run is held before its next tool or effect, and `repeat` continues without them. A
     change to a private attribute, or within an object of another class, only gives a warning. One deep within a
     library's object isn't noticed.
 
@@ -282,9 +279,13 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             kinds = set(type(leaf).__mro__) - {AbstractToolset}
             if not any(kind.__module__.startswith("pydantic_ai") for kind in kinds):
                 raise unsupported(self.name, type(leaf).__name__, "Wrap it in a DynamicToolset with an id")
+            if isinstance(leaf, FunctionToolset):
+                functions.extend(each.function for each in leaf.tools.values())
 
+        functions: list[object] = []
         if self.in_durable_context:
             toolset.apply(check)
+            _FUNCTIONS.set(functions)
             _CALLER.set(asyncio.current_task())  # `wrap_run` gets a task of its own.
             clear_cancels()  # In a cleanup, Pydantic AI would raise the cancel again, which the code has already got.
         return super().get_wrapper_toolset(toolset)
@@ -306,6 +307,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             self.name, key, how, task=_CALLER.get(), prompt=ctx.prompt, context=ctx.deps, options=options
         ) as loop:
             _RUNNING.set(running := _AgentRun(ctx.run_id, loop, self._wants_stream and _can_stream(ctx.model)))
+            if loop.given:
+                loop.given.add(_conversation_of(ctx), _FUNCTIONS.get())
             if turn and around is None:
                 loop.missed_turns.read = turn.read_missed_calls
             counted = RunUsage(requests=ctx.usage.requests)
@@ -319,7 +322,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             except Exception as error:
                 if isinstance(error, UnexpectedModelBehavior) and not loop.has_outage:
                     await loop.withdraw_text(only_last=True)
-                    await loop.reject(error, lambda stored: stored and stored["kind"] in _FAILED_KINDS)
+                    loop.reject(error, lambda stored: stored and stored["kind"] in _FAILED_KINDS)
                     raise
                 if running.text and not isinstance(error, TallystickError):
                     await running.text.revise("")
@@ -338,12 +341,11 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     f"the usage of agent {self.name!r} has requests from elsewhere. If a subagent has made them, give "
                     "it its own TallystickDurability(), or no limit or budget counts its calls"
                 )
-            loop.tool_calls.check_reached()
             note_finished(loop, ctx.conversation_id, result.new_messages())
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
-            note_turn(loop, result.new_messages())
+            note_turn(cast("Scope", loop.scope), result.new_messages())
             if turn is None:  # Otherwise its save gets the cancel, and keeps the answer.
                 await loop.before_return()
             return result
@@ -414,7 +416,6 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             return None
         loop, calls = _loop_of(self.name, ctx), {call.tool_call_id: call for call in requests.approvals}
-        loop.tool_calls.check_reached(besides=[_place(ctx, key) for key in calls])
         shown = {key: _first_metadata(loop, ctx, call, requests.metadata.get(key)) for key, call in calls.items()}
         asked = [_approve(loop, ctx, call, shown[key]) for key, call in calls.items()]
         if running := _RUNNING.get():
@@ -466,7 +467,7 @@ class _Step:
         ctx = params.ctx if hasattr(params, "ctx") else params.run_context
         kind, codec, loop = self.operation.operation_id, self.operation.result_codec, _loop_of(self.name, ctx)
         options = loop.options or with_inherited(self.options)
-        place, retry, background = _place(ctx, ctx.tool_call_id), options.model, None
+        place, retry = _place(ctx, ctx.tool_call_id), options.model
         if is_tool := isinstance(kind, durable.ToolsetCallToolId):
             label, retry = f"tool/{params.name}", options.tool
             loop.enter_hooks([loop.last_reply, place])
@@ -480,18 +481,11 @@ class _Step:
                 running.tool_places[ctx.tool_call_id] = place
         elif isinstance(kind, durable.ModelRequestId):
             label = f"model/{self.name}"
+            if ctx.run_step == 1:
+                _find_turn(loop, label, ctx)
             _begin_reply(loop, label, place)
             if running := _RUNNING.get():  # A hook around the request may still be checking the prompt beside it.
                 running.is_prompt_checked = ctx.run_step > 1 or not has_hooks_around_model(ctx)
-            if ctx.run_step == 1:
-                loop.check_order(details := _details(ctx, ctx.messages))
-                said, instructions, *_, conversation = details
-                topics = {"instructions": instructions, "conversation": conversation, "history": said}
-                if loop.given and loop.scope and last_cut(loop.scope, ctx.conversation_id or ""):
-                    loop.given.details_when_saved = partial(_details_when_saved, ctx)
-                    del topics["history"]  # It may have later turns of this run.
-                tools = (ctx.tool_manager and ctx.tool_manager.tools) or {}
-                background = Background(topics, [_function_in(tool, name) for name, tool in tools.items()])
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
                 await loop.withdraw_text(only_last=True)
         else:
@@ -554,8 +548,7 @@ class _Step:
         keep, blocks = partial(_keep_outcome, _RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
         calls = _last_calls(ctx) if is_tool else []
         chosen = next((each.args_as_dict() for each in calls if each.tool_call_id == ctx.tool_call_id), None)
-        turn = loop.given.count if loop.given else 0
-        call = partial(loop.call, is_tool=is_tool, arguments=chosen, is_blocking=blocks, background=background)
+        call = partial(loop.call, is_tool=is_tool, arguments=chosen, is_blocking=blocks)
         stored = await call(
             label,
             place,
@@ -567,8 +560,6 @@ class _Step:
         )
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
-            if loop.given and loop.given.count != turn:  # The requests have got the times of another turn.
-                _restore_requests(loop, ctx)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and spent is None:
             check_replayed_tool(_function_of(params), ctx.deps, stored)
@@ -620,14 +611,11 @@ def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given:
     return json.loads(note.value["metadata"])
 
 
-async def _approve(
-    loop: Loop, ctx: RunContext[Any], call: ToolCallPart, metadata: JSON
-) -> bool | ToolApproved | ToolDenied:
+async def _approve(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, metadata: JSON) -> bool | ToolApproved:
     place, tool, arguments = _place(ctx, call.tool_call_id), call.tool_name, call.args_as_dict()
     schema = ctx.tools[tool].parameters_json_schema if tool in ctx.tools else {}
     if not await loop.approve(place, tool, arguments, schema, metadata=metadata):
-        text = loop.refusal_text(place)
-        return False if text == DECLINED else ToolDenied(text)
+        return False
     restored = loop.restored_arguments(place, tool, arguments, schema)
     return ToolApproved(override_args=restored) if restored else True
 
@@ -663,13 +651,9 @@ def _timeout_s(params: object) -> float | None:
 
 
 def _function_of(params: Any) -> object:
-    return _function_in(getattr(params, "tool", None), params.name)
-
-
-def _function_in(listed: object, name: str) -> object:
     """Return the function of a tool in a `FunctionToolset`, and None for other tools."""
-    toolset = getattr(listed, "toolset", None)
-    tool = toolset.tools.get(name) if isinstance(toolset, FunctionToolset) else None
+    toolset = getattr(getattr(params, "tool", None), "toolset", None)
+    tool = toolset.tools.get(params.name) if isinstance(toolset, FunctionToolset) else None
     return tool and tool.function
 
 
@@ -770,26 +754,23 @@ def _loop_of(name: str, ctx: RunContext[Any]) -> Loop:
     return Loop(name, [name, str((ctx.metadata or {}).get(_KEY, "")), 0])
 
 
-def _details(ctx: RunContext[Any], messages: list[ModelMessage]) -> list[object]:
-    """Return what distinguishes runs with equal prompts. The instructions are known only at the first model call."""
-    said = [getattr(part, "content", None) for message in messages for part in message.parts]
-    instructions = [getattr(last, "instructions", None) for last in ctx.messages[-1:]]
-    conversation = ctx.conversation_id if OPEN_TURN.get() else None  # Otherwise it may be random.
-    return [said, instructions, ctx.model.model_name, outline(ctx.deps), conversation]
+def _conversation_of(ctx: RunContext[Any]) -> dict[str, object]:
+    """Return what distinguishes turns with equal prompts. Outside `store.turn`, a conversation's id may be random."""
+    if OPEN_TURN.get():
+        return {"conversation": ctx.conversation_id}
+    if (scope := CURRENT.get()) and has_cuts(scope):  # The history may have later turns of this run.
+        return {}
+    return {
+        "history": [part.content for each in ctx.messages for part in each.parts if part.part_kind == "user-prompt"]
+    }
 
 
-def _details_when_saved(ctx: RunContext[Any]) -> Iterator[object]:
-    """If the history has turns with this run's prompt, yield `_details` for each history that they may have had."""
-
-    def prompts(message: ModelMessage) -> list[object]:
-        return [part.content for part in message.parts if part.part_kind == "user-prompt"]
-
-    *history, request = ctx.messages
-    starts = {at: prompts(each) for at, each in enumerate(history) if prompts(each)}
-    equal = [at for at, each in starts.items() if each == prompts(request)]
-    # A turn that was appended hasn't seen the last turns in front of it.
-    for at in (*equal, *(at for at in reversed(starts) if at < max(equal, default=0))):
-        yield _details(ctx, [*history[:at], request])
+def _find_turn(loop: Loop, label: str, ctx: RunContext[Any]) -> None:
+    if loop.given:
+        drawn = loop.given.count
+        loop.find_turn(label, 1)
+        if loop.given.count != drawn:  # The requests have got the times of another turn.
+            _restore_requests(loop, ctx)
 
 
 def _last_calls(ctx: RunContext[Any]) -> list[ToolCallPart]:

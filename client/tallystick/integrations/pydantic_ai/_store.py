@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import secrets
 import uuid
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -43,16 +43,13 @@ from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, 
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
 from tallystick.integrations.pydantic_ai._inserted_turns import (
     OtherTurnError,
-    inputs_in,
-    is_other_turn,
-    note_reached,
+    durable_replies,
     save_inserted,
     skip_if_saved,
 )
 from tallystick.integrations.pydantic_ai._late_turns import save_late
 from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, warning_if_unsaved, withdraw_finished
 from tallystick.runs.identity import call_digest
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 
 # Of a list, since a dataclass takes no configuration. Bytes are treated as in Pydantic AI's messages.
@@ -64,8 +61,8 @@ _RANDOM_CHARS: Final = 24
 _NO_SCOPE: Final = "0@none"  # `quote` makes this of no text
 _READ, _SAVE = "conversation/read", "conversation/save"
 _OTHER_ANSWER: Final = (
-    "an agent has given another answer than the one that its conversation keeps for this turn, perhaps because it has "
-    "a new name or key. Check which of them the user has got, and correct the conversation if necessary"
+    "an agent has given another answer than the one that its conversation keeps for this turn. Check which of them "
+    "the user has got, and correct the conversation if necessary"
 )
 _TO_RECORD: Final[ContextVar[dict[str, Scope]]] = ContextVar("tallystick_conversation_calls")
 """The calls that the current `load` or `save` has yet to record in a run."""
@@ -114,7 +111,7 @@ class TallystickConversationStore(Connected, ConversationStore):
     ) -> list[ConversationEntry]:
         """Store the new messages, and return their entries. The replay of a workflow doesn't store them again.
 
-        If a deploy or a retry puts a durable turn in front of one that the run has saved, the new turn is appended.
+        If a retry puts a durable turn in front of one that the run has saved, the new turn is appended.
 
         Raises:
             ConversationConflict: the conversation was saved or deleted since it was loaded.
@@ -128,7 +125,6 @@ class TallystickConversationStore(Connected, ConversationStore):
                 entries = await super().save(conversation, **options)
             withdraw_finished(turn.conversation_id, turn.messages)  # A step may save its workflow's turn.
             return entries
-        note_reached(caller, turn)
         with warning_if_unsaved(caller, turn):
             if was_cut(caller, turn):
                 messages = turn.messages[turn.new_message_index :]
@@ -159,7 +155,7 @@ class TallystickConversationStore(Connected, ConversationStore):
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
 
         A retried turn keeps the history that it had loaded. If another turn has been saved since and this one calls a
-        tool, the run gets a warning. A strict run is held before a call that the other turn has made too.
+        tool, the run gets a warning. It is held before a call that the other turn has made too.
         Neither is checked if the run itself has begun later turns, as a batch does.
 
         Don't use `capture_run_conversation` together with this block. Elsewhere, use it inside the workflow, since it
@@ -241,7 +237,7 @@ class TallystickConversationStore(Connected, ConversationStore):
             await self._change(record.conversation_id, partial(self._write_record, record, rows, expected_revision))
             return
         name, answer = self._name(record.conversation_id), _answer_digest(new_entries)
-        inputs = inputs_in(scope, [each.message for each in new_entries])
+        replies = durable_replies(scope, [each.message for each in new_entries])
 
         async def is_written(client: Client) -> bool:
             if new_entries:
@@ -253,11 +249,12 @@ class TallystickConversationStore(Connected, ConversationStore):
             _derive_ids(key, record, new_entries)
             if not await self._connection.call(is_written):
                 await self.write_record(record, new_entries=new_entries, expected_revision=expected_revision)
-            return {"key": key, "answer": answer, "inputs": {**inputs}}
+            return {"key": key, "answer": answer, "replies": [*replies]}
 
         stored = await scope.run.record(scope, _SAVE, self._identity(scope, record.conversation_id), write)
         receipt = stored if isinstance(stored, dict) else {"key": stored}  # Earlier versions stored only the key.
-        if is_other_turn(scope, inputs, cast("dict[str, str]", receipt.get("inputs", inputs))):
+        saved = receipt.get("replies", receipt.get("inputs", replies))  # 0.4.0 stored them as the keys of a dict.
+        if not {*replies}.issubset(cast("Iterable[str]", saved)):
             raise OtherTurnError(record.conversation_id)
         _derive_ids(str(receipt["key"]), record, new_entries)
         if answer and receipt.get("answer") not in (None, answer):
@@ -407,10 +404,8 @@ def _recording() -> Iterator[None]:
     if scope is not None and not scope.run.has_ended:
         if scope.run.workflow and scope.may_suspend:
             calls = {_READ: scope, _SAVE: scope}
-        elif scope in SCOPES_WITH_LOOPS and not scope.asked_done:  # After `done()`, a count identifies no save.
-            calls = {_SAVE: scope}
         elif scope in SCOPES_WITH_LOOPS:
-            warn_once("a plain run that uses done() can save a conversation's turn twice. Make it a workflow")
+            calls = {_SAVE: scope}
     _TO_RECORD.set(calls)
     try:
         with outside_runs():

@@ -52,7 +52,7 @@ class TurnPlace:
             return
         self._has_agent = True
         if (note := self._notes.get(BEGUN, note_key := digest_of(["key", self.id]))) is None:
-            if any(each.caller.is_thread for each in self._execution.cancellation.progress.open.values()):
+            if any(each.caller.is_thread for each in self._execution.cancellation.open.values()):
                 self._notes.add(BEGUN, note_key, {"key": digest_of(key)})
         elif note.value["key"] != digest_of(key):
             raise Invalid(

@@ -74,8 +74,6 @@ class OpenTurn:
         """Return the messages that the conversation needs although the turn has ended early, if any."""
         if self.complete:
             await self.complete()
-        if self.loop and not self.loop.may_be_saved:
-            return []
         messages = self._with_reply()
         if self.failure:
             if self.loop and self.loop.tool_calls.unreached_reply():
