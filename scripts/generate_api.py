@@ -78,7 +78,7 @@ TOPICS: Final = (
         "[The guide to workflows](../../guides/workflows.md) shows these calls in use. The calls that start runs, "
         "send messages and wait are [methods of the agent](agent.md#workflows), and those that start workers and list "
         "runs are [methods of the client](client.md#workflows).",
-        "workflows.decorator workflows.emit workflows.handle workflows.worker workflows _current_run",
+        "workflows.decorator workflows.emit workflows.handle workflows.worker workflows _model.divergence _current_run",
         "workflow emit usage current_run RunHandle RunClaim Worker RunInfo",
     ),
     Topic(

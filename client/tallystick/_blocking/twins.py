@@ -649,11 +649,11 @@ class SyncClient:
         limit_s: float = CHECK_LIMIT_S,
         progress: Callable[[int, int], object] | None = None,
     ) -> list[RunCheck]:
-        """Replay each open run with new code, and report whether deploying that code could repeat an effect.
+        """Replay each open run with new code, and report whether a worker with that code would hold it.
 
         The check calls no step, takes no lease and writes nothing, so it needs only the right `read`. The code outside
-        steps does run. Each replay stops at its first new call or open wait. With Pydantic AI and the OpenAI Agents
-        SDK, it doesn't report that a tool no longer needs an approval, since an open question still decides its call.
+        steps does run. Each replay follows a worker's rule, and stops where the run would do something new. So it
+        doesn't look into an unfinished step, tool or graph, which `RunCheck.unchecked` names.
 
         Example:
             for run in client.check_runs(refund, remind):
@@ -663,7 +663,7 @@ class SyncClient:
             workflows: The new code. A run whose workflow is not among them is reported as a problem.
             prefix: Check only the runs of agents whose names begin with this.
             ignore: The names of workflows whose runs are skipped, for example because another program executes them.
-            strict: Check the arguments of runs as a worker with `strict=True` does.
+            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
             limit_s: How many seconds the code of a run may take between two of its calls.
             progress: Is called after each run with the number of checked runs and the number of all. It must not block.
 
@@ -3969,8 +3969,8 @@ class SyncRunHandle[ResultT]:
         one. To finish such a block in any case, catch the cancel around it and call its steps again. Those calls get
         new keys, so they must be safe to repeat.
 
-        After a deploy, the cancel may arrive at a wait that the new code has added. So put no wait between a setup and
-        the `try` block that cleans up after it.
+        The code gets the cancel only once it has repeated the run's history. If it can't, the run is held, and `force`
+        still ends it.
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up, and their permits are free at
@@ -3985,15 +3985,17 @@ class SyncRunHandle[ResultT]:
     def retry(self) -> None:
         """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
 
-        If that was the error of a child, the worker that continues the run retries the child too.
+        A held run is replayed at once, and is held again if the code still differs. One that is held inside a step
+        needs this after a deploy, since no timer wakes it.
+
+        If a run has failed with the error of a child, the worker that continues the run retries the child too.
         Steps that the run has undone still count as done, so this logs a warning if an effect followed that error.
         A step that has finished in a `finally` or `except` block keeps its result too, so the same call isn't made
         again when the retry leaves that block. If setup and cleanup must both happen again, start a new run.
-        If a deploy has changed that call's arguments, even a strict run can repeat it, unless it has `identified_by`.
 
         If the error came from a call in `except` or `finally`, and that block has finished a step, begun an effect or
         got an answer or a message, the retry continues in that block. It may be a fallback, so neither the call that
-        had led to it nor those that had failed beside that call are made again. A strict run does the same if the
+        had led to it nor those that had failed beside that call are made again. The same holds if the
         block's own code raises a new error. If that error only reports the first one, write `raise ... from error`, so
         that the retry repeats the failed call. An error also stays if a replay has failed before the calls that had
         followed it, as may happen after a bad deploy.
@@ -4004,45 +4006,43 @@ class SyncRunHandle[ResultT]:
         Other errors stay if any call has followed them, since that call may depend on them. If several items of a batch
         can fail, collect their errors and raise an `ExceptionGroup` of them, so that one retry repeats all those items.
         Pass the item to each of its calls, and give its effects `identified_by` or `once_per`. Otherwise they look like
-        those of the later items, so a strict run is held until you answer `repeat`, and any other gets a warning.
+        those of the later items, so the run is held until you answer `repeat`.
 
         With unchanged code, a retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child
         that it needs, or has raised its own error because of a stored result. Start a new run in those cases.
 
         Raises:
-            Conflict: `RUN_CONFLICT`, the run has not failed.
+            Conflict: `RUN_CONFLICT`, the run has neither failed nor is held.
             Compacted: retention has removed a state that the run had read.
         """
         self._portal.run(self._inner.retry())
 
     def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None) -> None:
-        """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
+        """Let a held run pass the difference between the code and its history that `RunInfo.divergence` describes.
 
-        If parallel tasks call the same step, compare the arguments before you keep a call, which a worker with
-        `previews` shows. The run gets a warning if one task keeps a stored call and another then makes a new one.
-
-        Neither decision withdraws text. If the new code has replaced a step that emits text, or renamed an agent, the
-        run's output keeps both the earlier and the new text, so it may describe an effect that never happened.
+        A decision counts for this run alone. To let all runs continue, deploy the divergence's `remedy` instead.
+        Neither decision withdraws text that the run has emitted, so its output may keep both the earlier and the new.
 
         Example:
             for held in client.runs(status="held"):
-                client.agent(held.agent).get_run(held.id).resolve("keep", hold=held.hold)
+                if held.divergence and held.divergence.arguments == ("prompt",):
+                    client.agent(held.agent).get_run(held.id).resolve("keep", hold=held.hold)
 
         Args:
-            decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
-                made with its effect key, and a step then gives the run a warning. With "repeat", the run continues as
-                its `detail` says. A changed call is then made with a new key, or gets the run's cancel.
-            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit, or
-                if that call may belong to other work, as after a retry. Without it, "repeat" replaces no stored call,
-                so the run is also held at its next effect of that kind. If `detail` offers it, "keep" also takes the
-                name of a changed step before the held call, such as "shop.think", and gives it its earlier result.
+            decision: With "keep", the arguments that differ no longer count for that step, so each of its calls gets
+                the stored result. A stored call that never finished is made again with its effect key. With "repeat",
+                the code passes this one difference: it makes the new call, with a new effect key, or leaves out the
+                stored call that it no longer makes. So "repeat" can make an effect happen a second time.
+            call: The stored call that the new one replaces, as `tallystick run show` lists it. "keep" then applies to
+                that one call, and needs this if several fit and the run's history can't tell them apart. If parallel
+                tasks have made them, a wrong choice swaps their results.
             hold: The `RunInfo.hold` that your decision is about. It is required once the run has had a decision, so
                 that a decision which arrives twice can't also apply to the run's next hold.
 
         Raises:
             Conflict: `RUN_CONFLICT`, the run isn't held, or `hold` doesn't name its present hold.
-            Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit. A call doesn't
-                fit "keep" if its agent or graph was run with both another key and another input.
+            Invalid: The hold doesn't offer this decision, or `call` doesn't name one of the stored calls that fit.
+                `RunInfo.resolve_commands` shows what it offers.
         """
         self._portal.run(self._inner.resolve(decision, call=call, hold=hold))
 
