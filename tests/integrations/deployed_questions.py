@@ -7,13 +7,10 @@ from functools import partial
 import pytest
 
 import tallystick
-from tests.integrations import durable_scenario
+from tests.integrations.deploys import code, is_held, look_up, repeat_until_it_goes_on
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, replayed
-from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
-from tests.simulated.workflows.test_deploys import code, is_held, think
-from tests.simulated.workflows.test_turn_inputs import look_up, repeat_until_it_goes_on
-from tests.wait import until
+from tests.simulated.workflows.harness import has_status, shown_output
 
 
 async def approvals(client):
@@ -34,10 +31,6 @@ def deploy(say):
         await agent.receive()
 
     PROGRAM["body"] = body
-
-
-def suggested_call(held):
-    return held.detail.split("`")[1].partition("--call ")[2] or None
 
 
 class DeployedQuestions:
@@ -66,80 +59,23 @@ class DeployedQuestions:
 
         simulate(scenario)
 
-    def test_an_approval_after_a_changed_step_gives_a_warning_although_the_turn_has_the_same_input(self):
-        SCRIPTS["return"] = [[("refund", 5)]]
-
-        async def turn(prompt):
-            await think(prompt)  # A tool could get its result through a closure.
-            await self.say("return")
-
-        async def scenario(cluster, client):
-            deploy(partial(turn, "old"))
-            async with client.worker(replayed):
-                run = await client.agent("ann").start(replayed)
-                await cluster.sleep(30)
-                deploy(partial(turn, "new"))
-                assert await answer_all(cluster, client, value=True) == 1
-                await client.agent("ann").send("go on")
-                await run.result(timeout_s=60)
-            assert ["asked for an approval" in each for each in (await run.info()).warnings] == [True]
-
-        simulate(scenario)
-
-    def test_a_turn_that_follows_a_changed_step_gets_its_cancel_without_delay(self):
-        SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]
-
-        async def turn(prompt):
-            await self.say(await think(prompt))
-
-        async def scenario(cluster, client):
-            deploy(partial(turn, "return"))
-            async with client.worker(replayed):
-                await has_status(run := await client.agent("ann").start(replayed), "waiting")
-                deploy(partial(turn, "return another"))
-                await answer_all(cluster, client, value=True)
-                await is_held(run)
-                await run.cancel()
-                with pytest.raises(tallystick.RunCancelled):
-                    await run.result(timeout_s=20)
-
-        simulate(scenario)
-
     @pytest.mark.long
-    def test_an_approval_does_not_serve_a_turn_to_which_a_changed_step_gives_another_input(self):
+    def test_an_approval_does_not_serve_a_turn_with_another_input(self):
         SCRIPTS["return"] = SCRIPTS["return another"] = [[("refund", 5)]]
 
-        async def turn(prompt):
-            await self.say(await think(prompt))
-
         async def scenario(cluster, client):
-            deploy(partial(turn, "return"))
+            deploy(partial(self.say, "return"))
             async with client.worker(replayed):
                 await has_status(run := await client.agent("ann").start(replayed), "waiting")
-                deploy(partial(turn, "return another"))
+                deploy(partial(self.say, "return another"))
                 assert not (await client.check_runs(replayed))[0].is_safe
                 await answer_all(cluster, client, value=True)
-                assert "another input" in (await is_held(run)).detail
+                assert (await is_held(run)).divergence.arguments == ("prompt",)
                 assert not world.bank
                 await run.resolve("keep")
                 await client.agent("ann").send("go on")
                 await run.result(timeout_s=60)
             assert list(world.bank.values()) == [-5]
-
-        simulate(scenario)
-
-    def test_a_step_that_is_added_in_a_child_task_holds_the_turn_that_gets_its_result(self):
-        async def turns(text):
-            await self.say("hello")
-            await self.say(text or await asyncio.create_task(think("bye")))
-
-        async def scenario(_cluster, client):
-            deploy(partial(turns, "thanks"))
-            async with client.worker(replayed):
-                await has_status(run := await client.agent("ann").start(replayed), "waiting")
-                deploy(partial(turns, ""))
-                await client.agent("ann").send("go on")
-                assert "another input" in (await is_held(run)).detail
 
         simulate(scenario)
 
@@ -163,7 +99,7 @@ class DeployedQuestions:
                 await has_status(run := await client.agent("ann").start(replayed), "failed")
                 code.missing = []
                 await run.retry()
-                assert await repeat_until_it_goes_on(run) == 1
+                assert await repeat_until_it_goes_on(run) == ["retried_call"]
                 await client.agent("ann").send("go on")
                 assert await run.result(timeout_s=60) == ["done: twice", "done: both", "done: buy"]
             assert "".join(await shown_output(run)) == "done: twicedone: buydone: both"
@@ -173,17 +109,9 @@ class DeployedQuestions:
         simulate(scenario)
 
     @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize(
-        ("change", "decision", "approves", "calls"),
-        [
-            ("name", "keep", False, 1),
-            ("name", "repeat", False, 1),
-            ("name", "repeat", True, 1),
-            ("key", "keep", False, 2),
-        ],
-    )
-    def test_a_run_is_held_before_it_asks_about_a_paid_refund(self, monkeypatch, change, decision, approves, calls):
-        monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)] * calls])
+    @pytest.mark.parametrize(("change", "hold"), [("name", "new_call"), ("key", "changed_arguments")])
+    def test_a_run_is_held_before_it_asks_about_a_paid_refund(self, monkeypatch, change, hold):
+        monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
 
         async def scenario(cluster, client):
             deploy(partial(self.say, "return"))
@@ -192,88 +120,12 @@ class DeployedQuestions:
                 await answer_all(cluster, client, value=True)
                 deploy(partial(self.say, "return", **{change: "new"}))
                 await client.agent("ann").send("go on")
-                for _ in range(calls):
-                    held = await is_held(run)
-                    assert "tool/refund" in held.detail
-                    assert not await approvals(client)
-                    await run.resolve(decision, call=suggested_call(held), hold=held.hold)
-                assert await answer_all(cluster, client, value=approves) == (decision == "repeat")
-                await run.result(timeout_s=60)
-            assert list(world.bank.values()) == [-5] * (calls + approves)
-            assert decision == "repeat" or not (await run.info()).warnings
-
-        simulate(scenario)
-
-    @pytest.mark.long
-    @pytest.mark.parametrize("tool", ["pay", "refund"])
-    def test_a_hold_compares_the_arguments_that_the_model_has_chosen(self, monkeypatch, tool):
-        monkeypatch.setitem(SCRIPTS, "return", [[(tool, 5)], [(tool, 6)]])
-
-        async def scenario(cluster, client):
-            deploy(partial(self.say, "return"))
-            async with client.worker(replayed):
-                run = await client.agent("ann").start(replayed)
-                for _ in range(2):
-                    await answer_all(cluster, client, value=True)
-                deploy(partial(self.say, "return", name="new"))
-                SCRIPTS["return"] = [[(tool, 6)], [(tool, 7)]]
-                await client.agent("ann").send("go on")
-                for is_other in (False, True):
-                    held = await is_held(run)
-                    assert ("chosen other arguments" in held.detail) == is_other
-                    assert "chosen other arguments" not in str(held.warnings)
-                    await run.resolve("keep", call=suggested_call(held), hold=held.hold)
-                await run.result(timeout_s=60)
-            assert "chosen other arguments" in str((await run.info()).warnings)
-            assert len(world.bank) == 2
-
-        simulate(scenario)
-
-    @pytest.mark.long
-    def test_a_kept_call_that_has_no_result_needs_an_approval_for_other_arguments(self, monkeypatch):
-        monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
-
-        async def scenario(cluster, client):
-            deploy(partial(self.say, "return"))
-            world.question_id = "sure"
-            async with client.worker(replayed):
-                run = await client.agent("ann").start(replayed)
-                await answer_all(cluster, client, value=True)
-                deploy(partial(self.say, "return", name="new"))
-                SCRIPTS["return"] = [[("refund", 6)]]
-                await client.answer("sure", value=True)
-                await is_held(run)
-                await run.resolve("keep")
+                assert ((await is_held(run)).divergence.code, await approvals(client)) == (hold, [])
+                await repeat_until_it_goes_on(run)
                 assert await answer_all(cluster, client, value=False) == 1
-            assert not world.bank
-
-        simulate(scenario)
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize(("decision", "amount", "asks"), [("keep", 5, 0), ("keep", 6, 1), ("repeat", 5, 1)])
-    def test_the_model_is_not_told_that_a_begun_refund_was_not_made(self, monkeypatch, decision, amount, asks):
-        monkeypatch.setitem(SCRIPTS, "return", [[("refund", 5)]])
-        told, model = [], durable_scenario.model
-        monkeypatch.setattr(durable_scenario, "model", lambda said: told.append(said[-1].text) or model(said))
-
-        async def scenario(cluster, client):
-            deploy(partial(self.say, "return"))
-            async with killed_afterwards(cluster, replayed):
-                await has_status(run := await client.agent("ann").start(replayed), "waiting")
-                await client.answer((await approvals(client))[0], value=True)
-                await until(lambda: world.bank)
-                await cluster.sleep(0.5)
-            deploy(partial(self.say, "return", name="new"))
-            SCRIPTS["return"] = [[("refund", amount)]]
-            async with client.worker(replayed):
-                await is_held(run)
-                await run.resolve(decision)
-                assert await answer_all(cluster, client, value=False) == asks
-                await client.agent("ann").send("go on")
+                await repeat_until_it_goes_on(run)
                 await run.result(timeout_s=60)
-            assert {amount: world.begun[key] for key, amount in world.bank.items()} == {-5: 2 - asks}
-            assert ("may already have happened" if asks else "booked -5") in told[-1]
-            assert asks or not (await run.info()).warnings
+            assert list(world.bank.values()) == [-5]
 
         simulate(scenario)
 

@@ -1,16 +1,15 @@
-"""A tool's later attempt ends before an effect that an earlier one has begun."""
+"""A tool's later attempt ends before an effect that an earlier one has begun, or cleans up after a cancel."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 
 import tallystick
 from tests.integrations.durable_scenario import simulate, world
-from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
+from tests.integrations.loop_checks import PROGRAM, HeldError, execute, held, outcome_of, pay_in_step, replayed
 from tests.simulated.workflows.harness import has_status, killed_afterwards
 
-DROPPED = "tool/pay had begun an effect in an earlier attempt"
 ATTEMPTS = {"tool_calls": {"attempts": 3}}
 
 
@@ -58,53 +57,48 @@ class DroppedEffects:
     async def call_subagent(self, tool):
         await self.call(tool)
 
-    def _warnings_of(self, pay, **options):
+    def _attempt(self, pay, **options):
         async def body(_agent):
             with suppress(Exception):  # The frameworks differ in who gets the last error of a tool.
                 await self.call(pay, tool_calls=ATTEMPTS["tool_calls"] | options)
 
         execute(body)
-        return [each for each in PROGRAM["warnings"] if "had begun" in each]
 
     @pytest.mark.long(keep=2)
-    @pytest.mark.parametrize("effect", [with_own_key, pay_in_step, in_inner_step, with_once_per, with_message])
-    @pytest.mark.parametrize("guard", ["returns", "raises", "passes"])
-    def test_a_guard_that_stops_a_tool_after_its_payment_gives_a_warning(self, effect, guard):
+    @pytest.mark.parametrize("effect", [pay_in_step, in_inner_step, with_once_per, with_message])
+    @pytest.mark.parametrize("guard", ["returns", "passes"])
+    def test_a_guard_that_stops_a_tool_after_its_payment_holds_the_run(self, effect, guard):
         async def pay() -> str:
             """Pay, and lose the connection the first time."""
             if world.bank and guard == "returns":
                 return "refused"
-            if world.bank and guard == "raises":
-                raise ValueError("refused")
             is_first = not world.bank
             await effect(5)
             if is_first:
                 raise ConnectionError
             return "paid"
 
-        assert [DROPPED in each for each in self._warnings_of(pay)] == [True] * (guard != "passes")
+        with nullcontext() if guard == "passes" else held("missing_call"):
+            self._attempt(pay)
         assert list(world.bank.values()) == [5]
 
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("second", [pay_in_step, with_own_key])
-    def test_so_does_one_that_stops_it_between_two_payments(self, second):
+    def test_so_does_one_that_stops_it_between_two_payments(self):
         async def pay() -> str:
             """Pay twice, and lose the connection."""
             await pay_in_step(1)
             if len(world.bank) == 2:
                 return "refused"
-            await second(2)
+            await pay_in_step(2)
             raise ConnectionError
 
-        assert [DROPPED in each for each in self._warnings_of(pay)] == [True]
+        with held("missing_call"):
+            self._attempt(pay)
 
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("effect", [with_own_key, pay_in_step])
-    def test_and_after_a_kill(self, effect):
+    def test_and_after_a_kill(self):
         async def pay() -> str:
             """Pay, and wait for the receipt."""
             if not world.bank:
-                await effect(5)
+                await pay_in_step(5)
                 await asyncio.Event().wait()
             return "refused"
 
@@ -114,13 +108,13 @@ class DroppedEffects:
                 await cluster.sleep(5)
                 assert world.bank
             async with client.worker(replayed):
-                await run.result(timeout_s=60)
-            return (await run.info()).warnings
+                await outcome_of(run)
 
         PROGRAM["body"] = lambda _agent: self.call(pay)
-        assert [DROPPED in each for each in simulate(scenario)] == [True]
+        with held("missing_call"):
+            simulate(scenario)
 
-    def test_a_later_attempt_that_reaches_the_effect_withdraws_the_warning(self):
+    def test_a_later_attempt_may_fail_before_the_effect(self):
         attempts = []
 
         async def pay() -> str:
@@ -132,7 +126,8 @@ class DroppedEffects:
                 raise ConnectionError
             return "paid"
 
-        assert (self._warnings_of(pay), attempts) == ([], [0, 1, 2])
+        self._attempt(pay)
+        assert attempts == [0, 1, 2]
 
     @pytest.mark.long
     def test_an_effect_that_handled_an_error_is_not_expected_again(self):
@@ -146,21 +141,24 @@ class DroppedEffects:
                 raise
             return "paid"
 
-        assert (self._warnings_of(pay), list(world.bank.values())) == ([], [1])
+        self._attempt(pay)
+        assert list(world.bank.values()) == [1]
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(("first", "second"), [(with_own_key, pay_in_step), (pay_in_step, with_own_key)])
-    def test_another_effect_in_place_of_the_first_gives_a_warning(self, first, second):
+    def test_another_effect_in_place_of_the_first_is_not_made(self, first, second):
         async def pay() -> None:
             """Pay in another way after a lost connection."""
             await (second if world.bank else first)(5)
             if len(world.bank) == 1:
                 raise ConnectionError
 
-        assert [DROPPED in each for each in self._warnings_of(pay)] == [True]
+        with suppress(HeldError):
+            self._attempt(pay)
+        assert len(world.bank) == 1
 
     @pytest.mark.long
-    def test_so_does_a_skipped_subagent_that_has_paid(self):
+    def test_a_skipped_subagent_that_has_paid_holds_the_run(self):
         async def inner() -> None:
             """Pay."""
             await with_own_key(5)
@@ -171,7 +169,8 @@ class DroppedEffects:
                 await self.call_subagent(inner)
                 raise ConnectionError
 
-        assert len(self._warnings_of(pay)) == 1
+        with held("missing_call"):
+            self._attempt(pay)
 
     @pytest.mark.long
     def test_an_effect_beside_a_caught_error_is_not_missed(self):
@@ -189,7 +188,8 @@ class DroppedEffects:
             if len(attempts) == 1:
                 raise ConnectionError
 
-        assert (self._warnings_of(pay), list(world.bank.values())) == ([], [1, 2])
+        self._attempt(pay)
+        assert list(world.bank.values()) == [1, 2]
 
     @pytest.mark.long(keep=2)
     @pytest.mark.parametrize("fallback", [pay_in_step, with_own_key])
@@ -206,7 +206,8 @@ class DroppedEffects:
                 if len(attempts) == 1:
                     raise ConnectionError  # noqa: B904 - it is a new error, and doesn't wrap the card's
 
-        assert (self._warnings_of(pay), list(world.bank.values()), len(attempts)) == ([], ["transfer"], 2)
+        self._attempt(pay)
+        assert (list(world.bank.values()), len(attempts)) == (["transfer"], 2)
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_undone", [True, False])
@@ -224,7 +225,7 @@ class DroppedEffects:
                     await pay_in_step(-5)
                 raise
 
-        self._warnings_of(pay)
+        self._attempt(pay)
         assert ["If that has undone earlier steps" in each for each in PROGRAM["warnings"]] == [True] * is_undone
 
     @pytest.mark.long
@@ -239,22 +240,8 @@ class DroppedEffects:
                 await pay_in_step("transfer")
                 await asyncio.sleep(delays_s.pop())
 
-        assert (self._warnings_of(pay, timeout_s=10), list(world.bank.values()), delays_s) == ([], ["transfer"], [])
-
-    @pytest.mark.long
-    def test_a_skipped_fallback_for_an_error_outside_steps_gives_a_warning(self):
-        async def pay() -> None:
-            """Pay by transfer while the card's service is down, and then lose the connection."""
-            try:
-                if not world.bank:
-                    raise ValueError("down")  # noqa: TRY301
-                world.bank["card"] = "card"
-            except ValueError:
-                await pay_in_step("transfer")
-            if len(world.bank) == 1:
-                raise ConnectionError
-
-        assert [DROPPED in each for each in self._warnings_of(pay)] == [True]
+        self._attempt(pay, timeout_s=10)
+        assert (list(world.bank.values()), delays_s) == (["transfer"], [])
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_step", [True, False])

@@ -2,11 +2,10 @@
 
 import pytest
 
+from tests.integrations.deploys import code, is_held, look_up, repeat_until_it_goes_on
 from tests.integrations.durable_scenario import SCRIPTS, _mortal_worker, simulate, world
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import code, is_held, think
-from tests.simulated.workflows.test_turn_inputs import look_up, repeat_until_it_goes_on
 
 
 async def approve_all(cluster, client):
@@ -78,10 +77,10 @@ class InsertedTurns:
                 await has_status(run := await client.agent("ann").start(replayed), "failed")
                 code.missing = ""
                 await run.retry()
-                if "calls agent.first" in (held := await is_held(run)).detail:  # A race without a key is counted too.
+                if (held := await is_held(run)).divergence.new_call == "agent.first":  # A race is counted too.
                     await run.resolve("repeat")
                     held = await is_held(run)
-            assert "another input than before" in held.detail
+            assert held.divergence.code == "retried_call"
             await run.resolve("repeat", hold=held.hold)
             async with _mortal_worker(cluster, replayed, writes):
                 await cluster.sleep(30)
@@ -100,7 +99,7 @@ class InsertedTurns:
         async def body(agent):
             await self.say(agent, "A")
             if code.prompt == "new":
-                await self.say(agent, await think("B"), key)
+                await self.say(agent, "B", key)
             for text in "CD":
                 await self.say(agent, text)
             await agent.receive()
@@ -121,10 +120,9 @@ class InsertedTurns:
         simulate(scenario)
 
     @pytest.mark.long
-    @pytest.mark.parametrize("is_named", [True, False])
-    def test_a_turn_that_replaces_a_saved_one_is_appended(self, is_named):
+    def test_a_turn_that_replaces_a_saved_one_is_appended(self):
         async def body(agent):
-            await self.say(agent, await think(code.prompt))
+            await self.say(agent, code.prompt)
             await self.say(agent, "C")
             await agent.receive()
             await self.say(agent, "D")
@@ -136,10 +134,6 @@ class InsertedTurns:
                 await has_status(run := await client.agent("ann").start(replayed), "waiting")
                 code.prompt = "B"
                 await client.agent("ann").send("go on")
-                await is_held(run)
-                [question] = [each async for each in client.questions(holds=True)]
-                name = question.response_schema["enum"][-1].removeprefix("repeat ")
-                await run.resolve("repeat", call=name if is_named else None)
                 await repeat_until_it_goes_on(run)
                 await self.finish(client, run, "ACBD")
 

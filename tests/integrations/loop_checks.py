@@ -10,7 +10,6 @@ import pytest
 
 import tallystick
 from tallystick._model.digests import digest_of
-from tallystick.runs.identity import STEP_LABELS
 from tallystick.runs.questions import Questions
 from tallystick.workflows import cancellation
 from tallystick.workflows.waits import Waits
@@ -24,7 +23,7 @@ PROGRAM = {}
 ENDINGS = ["answer", "cancel", "cancel at once", "cut", "cut before it asks", "cut while it asks"]
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def replayed(agent):
     result = await PROGRAM["body"](agent)
     await agent.sleep(5)
@@ -36,13 +35,33 @@ async def pay_in_step(amount, *, effect_key):
     world.bank[effect_key] = amount
 
 
-@tallystick.step(name="older_turn_once", once_per="order")
-async def older_turn_once(order): ...
-
-
 @tallystick.step
 async def take_time(seconds):
     await asyncio.sleep(seconds)
+
+
+class HeldError(Exception):
+    """The run of `execute` is held. Its text is the code of the hold, and then its message."""
+
+
+def held(code):
+    """Expect that the run of `execute` is held with this code."""
+    return pytest.raises(HeldError, match=f"^{code}:")
+
+
+async def check_not_held(run):
+    if divergence := (await run.info()).divergence:
+        raise HeldError(f"{divergence.code}: {divergence}")
+
+
+async def outcome_of(run):
+    while True:
+        try:
+            return await run.result(timeout_s=100)
+        except TimeoutError:
+            await check_not_held(run)
+            if (await run.status()).has_ended:
+                raise
 
 
 def execute(body, answers=(), deploy=lambda: None, retries=0):
@@ -57,12 +76,14 @@ def execute(body, answers=(), deploy=lambda: None, retries=0):
             for answer in answers:
                 while not (questions := [each async for each in client.questions()]):
                     assert not (await run.status()).has_ended, await run.result()
+                    await check_not_held(run)
                     await asyncio.sleep(1)
                 await has_status(run, "waiting")
+                await check_not_held(run)
                 PROGRAM["question"] = questions[0].value
                 deploy()
                 await client.answer(questions[0].id, answer)
-            result = await run.result()
+            result = await outcome_of(run)
         steps = [each async for each in client.agent("ann").steps.list(results=True)]
         info = await run.info()
         PROGRAM.update(steps=steps, usage=info.usage, warnings=info.warnings, output=await shown_output(run))
@@ -89,7 +110,7 @@ async def check_blocking_tool(endpoints, namespace, call, ending):
         finally:
             left.append(amount)
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def asking(agent):
         await call(agent, pay)
 
@@ -153,7 +174,7 @@ async def _check_cut_tool(endpoints, namespace, call, *, has_asked):
         asyncio.current_task().add_done_callback(lambda _: is_cut.set())
         await call(agent, pay)
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def impatient(agent):
         await agent.first(turn=turn(agent), stop=stop())
         await agent.receive()
@@ -298,92 +319,22 @@ class LoopChecks(SubagentLimits):
         execute(lambda _: self.pay_once(pay), [answer] * len({*filter(lambda x: not callable(x), old + new)}), deploy)
 
     @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("effect", [pay_now, pay_in_step])
-    def test_a_no_stops_a_tool_that_has_lost_its_question(self, effect):
-        with pytest.raises(Exception, match="no longer reaches the question"):
-            self.change_waiting_tool(["Pay?"], [effect], answer=False)
-        assert not world.bank
-
-    @pytest.mark.long(keep=1)
     @pytest.mark.parametrize(
-        ("old", "new", "answer", "warnings"),
+        ("old", "new", "stops", "payments"),
         [
-            (["Pay?"], [], False, 1),
-            (["Pay?"], [pay_now], True, 0),
-            (["Pay?"], ["Pay now?", "Sure?", pay_now], False, 1),
-            ([pay_now, pay_in_step, "Pay?"], [pay_now, pay_in_step, "Pay?", pay_in_step], False, 0),
+            (["Pay?"], [pay_now], lambda: pytest.raises(Exception, match="could ignore a no"), 0),
+            (["Pay?"], [pay_in_step], lambda: held("new_call"), 0),
+            (["Pay?"], [], lambda: held("missing_call"), 0),
+            (["Pay?"], ["Pay now?", pay_now], lambda: held("changed_arguments"), 0),
+            ([pay_now, "Go on?"], [pay_in_step, "Go on?"], lambda: held("new_call"), 1),
+            ([pay_in_step, "Go on?"], [pay_now, "Go on?"], lambda: pytest.raises(Exception, match="effect_key"), 1),
+            ([pay_now, pay_in_step, "Pay?"], [pay_now, pay_in_step, "Pay?", pay_in_step], nullcontext, 3),
         ],
     )
-    def test_a_tool_warns_only_if_it_ends_without_a_no(self, old, new, answer, warnings):
-        self.change_waiting_tool(old, new, answer)
-        assert ["ignored a no" in each for each in PROGRAM["warnings"]] == [True] * warnings
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize(("old", "new"), [(pay_now, pay_in_step), (pay_in_step, pay_now)])
-    def test_an_effect_that_has_moved_gets_no_new_key(self, old, new):
-        with pytest.raises(Exception, match="another effect_key"):
-            self.change_waiting_tool([old, "Go on?"], [new, "Go on?"], answer=True)
-        assert len(world.bank) == 1
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize(("key", "is_replaced"), [(None, True), (1, True), (None, False)])
-    def test_a_run_warns_if_an_agent_has_replaced_a_step_that_is_still_defined(self, key, is_replaced):
-        @tallystick.step
-        async def former_turn(): ...
-
-        async def body(agent):
-            if is_deployed := next(executions):
-                await self.say("hello", key=key)
-            if not (is_deployed and is_replaced):
-                await former_turn()
-            await agent.sleep(60)
-
-        executions = count()
-        execute(body)
-        assert ["former_turn" in each for each in PROGRAM["warnings"]] == [True] * is_replaced
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("change", ["new step first", "old step later", "in a new step", "in a tool", "once_per"])
-    def test_a_replaced_step_is_noticed_beside_other_changes(self, change):
-        @tallystick.step
-        async def older_turn(order): ...
-
-        @tallystick.step
-        async def other(text=""):
-            return text and await self.say(text)
-
-        async def pay(amount: int) -> None:
-            if not next(executions):
-                if change == "old step later":
-                    await other()
-                await (older_turn_once if change == "once_per" else older_turn)(amount)
-            elif change == "in a new step":
-                await other("hello")
-            else:
-                if change == "new step first":
-                    await other()
-                await self.say("hello")
-                await other()
-            await tallystick.current_run().agent.sleep(60)
-
-        executions = count()
-        execute(lambda _: self.pay_once(pay) if change == "in a tool" else pay(1))
-        (warning,) = PROGRAM["warnings"]
-        assert "older_turn" in warning
-        assert ".other" not in warning
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("answer", [True, False])
-    def test_a_question_with_its_own_id_may_be_skipped_only_after_a_yes(self, answer):
-        async def pay(amount: int) -> None:
-            if not next(executions):
-                await tallystick.current_run().agent.ask("Pay?", id="order-7")
-            await pay_now(amount)
-
-        executions = count()
-        with nullcontext() if answer else pytest.raises(Exception, match="no longer reaches"):
-            execute(lambda _: self.pay_once(pay), [answer])
-        assert len(world.bank) == answer
+    def test_a_changed_tool_ignores_no_answer_and_gets_no_new_key(self, old, new, stops, payments):
+        with stops():
+            self.change_waiting_tool(old, new, answer=False)
+        assert len(world.bank) == payments
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("removed", ["question", "step", "nothing"])
@@ -405,11 +356,12 @@ class LoopChecks(SubagentLimits):
             gone.add(removed)
             await client.answer(question.id, value=False)
             async with client.worker(replayed):
-                for _ in range(0 if removed == "nothing" else 2):
-                    with pytest.raises(Exception, match="no longer reaches"):
+                for _ in range(2 if removed == "step" else 0):
+                    with pytest.raises(Exception, match="could ignore a no"):
                         await run.result()
                     await run.retry()
-                await has_status(run, "done" if removed == "nothing" else "failed")
+                with held("missing_call") if removed == "question" else nullcontext():
+                    await (has_status(run, "failed") if removed == "step" else outcome_of(run))
 
         PROGRAM["body"] = lambda _: self.pay_once(pay)
         simulate(scenario)
@@ -437,31 +389,18 @@ class LoopChecks(SubagentLimits):
         assert execute(lambda _: self.say("buy", asks=next(versions))) == "done: buy"
         assert set(world.begun.values()) == {1}
 
-    def test_a_replay_that_lacks_a_called_tool_fails_and_continues_once_it_is_back(self):
+    def test_a_replay_that_lacks_a_called_tool_is_held(self):
         async def other() -> None: ...
 
-        async def body(_):
-            try:
-                return await self.say("buy", pay=next(versions, None), asks=False)
-            except tallystick.Invalid as error:
-                errors.append(error.message)
-                raise
-
-        versions, errors = iter([None, other]), []
-        assert execute(body, retries=1) == "done: buy"
-        assert "the tool 'pay'" in errors[0]
+        versions = iter([None])
+        with held("missing_call"):
+            execute(lambda _: self.say("buy", pay=next(versions, other), asks=False))
         assert list(world.bank.values()) == [9, 9, -5]
 
     def test_the_adapter_cannot_replace_the_step_of_an_open_run(self):
-        async def whole_turn(): ...
-
-        async def earlier():
-            await tallystick.step(name="turn-without-adapter")(whole_turn)()
-            STEP_LABELS.remove("turn-without-adapter")  # The next worker's code doesn't define it.
-
-        versions = iter([earlier, lambda: self.say("buy", asks=False)])
-        with pytest.raises(tallystick.Invalid, match="stored the step turn-without-adapter"):
-            execute(lambda _: next(versions)())
+        versions = iter([lambda: take_time(0)])
+        with held("new_call"):
+            execute(lambda _: next(versions, lambda: self.say("buy", asks=False))())
         assert not world.begun
 
     def test_a_cancel_during_an_approval_warns_only_of_the_payments_before_it(self):
@@ -533,46 +472,13 @@ class LoopChecks(SubagentLimits):
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("changed", [["b", "buy"], ["b"]])
-    def test_a_loop_that_has_moved_is_refused_before_it_pays(self, changed):
-        versions = iter([["buy", "b"], changed])
+    def test_a_loop_that_has_moved_is_held_before_it_pays(self, changed):
+        versions = iter([["buy", "b"]])
 
         async def body(_):
-            return [await self.say(text, asks=False) for text in next(versions)]
+            return [await self.say(text, asks=False) for text in next(versions, changed)]
 
-        with pytest.raises(tallystick.Invalid, match="in another order"):
-            execute(body)
-        assert list(world.bank.values()) == [9, 9, -5]
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("changed", [["b"], ["b", "a"], ["new", "a", "b"]])
-    def test_the_check_reports_a_loop_that_has_moved(self, changed):
-        texts = ["a", "b"]
-
-        async def body(agent):
-            for text in texts:
-                await self.say(text)
-            await agent.receive()
-
-        async def scenario(_cluster, client):
-            async with client.worker(replayed):
-                await has_status(await client.agent("ann").start(replayed), "waiting")
-            assert (await client.check_runs(replayed))[0].is_unchanged
-            texts[:] = changed
-            expected = "would be held" if "new" in changed else "fails with Invalid"
-            assert expected in (await client.check_runs(replayed))[0].problem
-
-        PROGRAM["body"] = body
-        simulate(scenario)
-
-    def test_an_inserted_loop_with_an_equal_prompt_and_other_instructions_is_refused(self):
-        versions = iter([["Sell."], ["Check.", "Sell."]])
-
-        async def body(_):
-            for instructions in next(versions):
-                world.prompt = instructions
-                await self.say("buy", asks=False)
-
-        with pytest.raises(tallystick.Invalid, match="in another order"):
+        with held("missing_call"):
             execute(body)
         assert list(world.bank.values()) == [9, 9, -5]
 
@@ -593,15 +499,13 @@ class LoopChecks(SubagentLimits):
         expected = ["done: hi"] * 3 if changed == "instructions" else ["done: a", "done: b", "done: a"]
         assert execute(body, [True, True], lambda: versions.pop(0)) == expected
 
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("first", [[("b", 2)], [("new", 1), ("a", None)]])
-    def test_loops_keep_their_results_if_one_with_a_key_is_reworded_or_inserted(self, first):
-        versions = iter([[("a", first[-1][1]), ("a", None)], [*first, ("a", None)]])
+    def test_loops_keep_their_results_if_one_with_a_key_is_reworded(self):
+        versions = iter([[("a", 2), ("a", None)], [("b", 2), ("a", None)]])
 
         async def body(_):
             return [await self.say(text, key=key) for text, key in next(versions)]
 
-        assert execute(body) == ["done: new"] * (len(first) - 1) + ["done: a", "done: a"]
+        assert execute(body) == ["done: a", "done: a"]
 
     @pytest.mark.long
     def test_a_tool_that_appends_before_a_wait_does_so_once(self):

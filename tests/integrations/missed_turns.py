@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 import tallystick
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import is_held
 
 
 @tallystick.workflow

@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 import tallystick
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import (
     INPUT_TOKENS,
     SCRIPTS,
@@ -18,7 +19,6 @@ from tests.integrations.durable_scenario import (
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status, shown_output
-from tests.simulated.workflows.test_deploys import is_held
 from tests.wait import until
 
 

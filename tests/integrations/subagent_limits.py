@@ -6,9 +6,9 @@ from itertools import pairwise
 import pytest
 
 import tallystick
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import is_held
 
 ONE = tallystick.Limit("tools", concurrency=1)
 _PROGRAM = {}

@@ -7,11 +7,11 @@ import time
 import pytest
 
 import tallystick
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed, take_time
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import is_held
 
 
 @tallystick.step(limit=ONE)

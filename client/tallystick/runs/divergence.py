@@ -66,7 +66,7 @@ def changed_call(call: Call, left: Sequence[StoredCall], *, is_alone: bool, is_r
         if _can_keep(call, each):
             keys = [new_id, each.label] if is_alone else [new_id]
             keep = choices[f"keep {each.short_name}"] = Decision(keep=dict.fromkeys(keys, each.name))
-            if len(left) == 1 and not is_retry:
+            if len(left) == 1 and (scope.follows_approval or not is_retry):
                 choices.setdefault("keep", keep)
     return Difference(Divergence(code, _message(text, advice, remedy), label, label, tuple(names), remedy), choices)
 

@@ -37,7 +37,7 @@ from tallystick.runs.decisions import Decision, Decisions
 from tallystick.runs.divergence import Difference
 from tallystick.runs.earlier_releases import UNRECORDED, EarlierRelease
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
-from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, stored_label
+from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, TURN_KEY, stored_label
 from tallystick.runs.notes import BEGUN, CUT, DECIDED, OPENED, PATCH, Note
 from tallystick.runs.origin import OWN_ERROR, Origin
 from tallystick.runs.retries.failures import Failure
@@ -46,6 +46,7 @@ from tallystick.runs.tracebacks import described
 
 if TYPE_CHECKING:
     from tallystick.runs.replay import Replay
+    from tallystick.runs.step_function import StepCall
 
 _FIRST_LOOK_S: Final = 0.005
 _LOOK_AGAIN_S: Final = 0.25
@@ -235,7 +236,7 @@ class Journal:
         if self._history.find(call.name):
             return []
         cursor.spare[label] = spares = [each for each in spares if each.id not in call.caller.scope.asked]
-        names_item = bool(call.once_per or (call.step and call.step.step.identified_by))
+        names_item = bool(call.once_per or (call.step and call.step.step.identified_by and not _begins_turn(call.step)))
         # The digest in an old name may or may not be that of the identifying arguments.
         return [each for each in spares if each.is_old and not each.origin.given] if names_item else spares
 
@@ -447,6 +448,11 @@ class Journal:
 
     def _cut_of(self, name: str) -> Note | None:
         return self._notes.get(CUT, digest_of(name)) if self._notes.has_any(CUT) else None
+
+
+def _begins_turn(step: StepCall) -> bool:
+    """Return whether a call is the first of a turn without a key, whose whole input identifies it."""
+    return TURN_KEY in step.step.further_arguments and not cast("list[object]", step.identity["loop"])[1]
 
 
 def _again_key(name: str) -> str:

@@ -11,12 +11,12 @@ from openai.types.responses.response_output_item import McpApprovalRequest
 
 from tallystick.integrations.openai_agents import TallystickSessions, run_agent, run_agent_streamed
 from tests.integrations.changed_checks import CODE, ChangedChecks, after_kill_in_tool, with_fallback
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import SCRIPTS, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.openai_agents import test_durable
 from tests.integrations.openai_agents.test_durable import answer, bot
 from tests.simulated.workflows.harness import has_status, poll
-from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 

@@ -21,6 +21,7 @@ from tallystick.runs.scope import outside_runs
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import (
     check_effect_after_deadline,
@@ -43,7 +44,6 @@ from tests.integrations.parallel_turns import ParallelTurns
 from tests.integrations.plain_tools import check_plain_steps, check_waiting_tools
 from tests.integrations.saved_turns import InterruptedLoops, SavedTurns
 from tests.simulated.workflows.harness import happened, has_status, simulated
-from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 

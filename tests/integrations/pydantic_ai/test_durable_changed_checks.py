@@ -9,12 +9,12 @@ from pydantic_ai.models.function import FunctionModel
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.changed_checks import CHANGED, ChangedChecks, after_kill_in_tool
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import SCRIPTS, pay, refund, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.pydantic_ai.test_durable import bot
 from tests.simulated.workflows.harness import has_status, shown_output
-from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 

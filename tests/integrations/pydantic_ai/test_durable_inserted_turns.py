@@ -4,13 +4,13 @@ import pytest
 from pydantic_ai import Conversation
 
 from tallystick.integrations.pydantic_ai import TallystickConversationStore
+from tests.integrations.deploys import repeat_until_it_goes_on
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.inserted_turns import InsertedTurns
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.pydantic_ai.test_durable import bot, plain
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ class TestLoadAndSave(TestTurn):
 
 
 class TestDeadline(TestTurn):
-    test_a_turn_that_a_deploy_inserts_is_appended = None  # An inserted race has a warning of its own.
+    test_a_turn_that_a_deploy_inserts_is_appended = None  # It would take the stored race of the next turn.
 
     async def say(self, agent, text, key=None):
         await agent.first(turn=super().say(agent, text, key), late=agent.sleep(3600))
@@ -54,8 +54,7 @@ def test_a_conversation_that_is_loaded_once_gets_an_inserted_turn(saves_each):
             await has_status(run := await client.agent("ann").start(replayed), "waiting")
             texts.insert(1, "B")
             await client.agent("ann").send("go on")
-            assert "Only its history" in (await is_held(run)).detail
-            await run.resolve("keep")
+            assert await repeat_until_it_goes_on(run)
             await run.result(timeout_s=60)
         messages = plain((await TallystickConversationStore(client).load("ann")).messages)
         assert [each.text for each in messages if each.role == "user"] == ["A", "C", "B"]

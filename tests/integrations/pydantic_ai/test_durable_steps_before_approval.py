@@ -7,7 +7,8 @@ import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.loop_checks import PROGRAM, execute
-from tests.simulated.workflows.harness import has_status, poll
+from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.held_runs import hold_of
 
 pytestmark = pytest.mark.slow
 
@@ -78,9 +79,9 @@ async def turn(_agent, tool):
     await Agent("test", name="bot", tools=[TOOLS[tool]], capabilities=[TallystickDurability()]).run("go")
 
 
-def approve_after_deploy(tool, prompt, *, decision=None, strict=True):
+def approve_after_deploy(tool, prompt, *, decision=None):
     """Return the run's warnings. With a decision, the run must be held before any further effect."""
-    workflow, warnings = tallystick.workflow(strict=strict)(turn), []
+    workflow, warnings = tallystick.workflow(turn), []
 
     async def scenario(_cluster, client):
         PROMPT[0], EFFECTS[:] = "old", []
@@ -92,14 +93,10 @@ def approve_after_deploy(tool, prompt, *, decision=None, strict=True):
             [question] = [each async for each in client.questions()]
             await client.answer(question, value=True)
 
-            async def is_held():
-                return "after an approval" in ((await run.info()).detail or "")
-
             if decision:
-                await poll(is_held, within_s=60, what="the hold")
+                assert (await hold_of(run)).divergence.code == "retried_call"
                 assert effects == EFFECTS
-                step = "test_durable_steps_before_approval.propose"
-                await run.resolve(decision, call=step if decision == "keep" else None)
+                await run.resolve(decision)
             await run.result(timeout_s=60)
         warnings.extend((await run.info()).warnings)
 
@@ -108,13 +105,12 @@ def approve_after_deploy(tool, prompt, *, decision=None, strict=True):
 
 
 @pytest.mark.parametrize("tool", [pays, reserves])
-@pytest.mark.parametrize("prompt", ["old", "new"])
-def test_a_step_with_the_same_result_lets_the_tool_continue(tool, prompt):
-    assert (approve_after_deploy(tool, prompt), EFFECTS) == ([], [3])
+def test_the_tool_gets_the_results_of_its_steps_again(tool):
+    assert (approve_after_deploy(tool, "old"), EFFECTS) == ([], [3])
 
 
 @pytest.mark.parametrize("tool", [pays, reserves])
-def test_another_result_holds_a_strict_run_and_keep_gives_it_the_approved_one(tool):
+def test_a_changed_step_holds_the_run_and_keep_gives_it_the_approved_one(tool):
     assert (approve_after_deploy(tool, "longer", decision="keep"), EFFECTS) == ([], [3])
 
 
@@ -122,22 +118,13 @@ def test_repeat_lets_the_tool_use_the_new_result():
     assert (approve_after_deploy(pays, "longer", decision="repeat"), EFFECTS) == ([], [6])
 
 
-def test_a_run_that_is_not_strict_warns():
-    [warning] = approve_after_deploy(pays, "longer", strict=False)
-    assert "after an approval that may be about the earlier result" in warning
-
-
 def test_calls_with_other_values_of_identified_by_are_no_change():
     assert (approve_after_deploy(looks_up_two_parts, "old"), EFFECTS) == ([], [4])
 
 
-@pytest.mark.parametrize(
-    ("tool", "expected"), [(sends_two_messages, "has now ended without it"), (logs_two_lines, "other arguments")]
-)
-def test_an_effect_with_other_arguments_only_warns_since_unchanged_code_makes_those(tool, expected):
-    [warning] = approve_after_deploy(tool, "old")
-    assert expected in warning
-    assert EFFECTS == [False, True]
+@pytest.mark.parametrize("tool", [sends_two_messages, logs_two_lines])
+def test_a_second_call_of_a_step_needs_identified_by_or_a_decision(tool):
+    assert (approve_after_deploy(tool, "old", decision="repeat"), EFFECTS) == ([], [False, True])
 
 
 def test_a_second_request_for_approval_fails_with_advice():

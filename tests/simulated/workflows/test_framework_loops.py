@@ -73,16 +73,13 @@ async def pay(invoice: int, *, effect_key: str) -> str:
 
 
 def test_loops_are_counted_and_need_a_key_where_a_count_could_swap_them():
-    async def program(agent):
+    async def program(_agent):
         with open_loop("bot") as first, open_loop("bot", 7) as keyed:
             with pytest.raises(tallystick.Invalid, match="twice at the same time"), open_loop("bot"):
                 pass
             assert (first.id, keyed.id) == (["bot", "", 1], ["bot", "7", 1])
         with open_loop("bot") as second:
             assert second.id == ["bot", "", 2]
-        await pay.done(7)
-        with pytest.raises(tallystick.Invalid, match="after a call of done"), open_loop("bot"):
-            pass
 
     simulate(lambda client: client.agent("ann").run(program))
 

@@ -10,7 +10,7 @@ from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.current import CURRENT
 from tallystick.workflows.execution import execution_of
 from tests.simulated.workflows.harness import has_status, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.held_runs import hold_of
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +86,7 @@ async def test_a_run_is_not_suspended_while_the_end_of_a_task_is_on_its_way(clus
 async def test_a_check_reports_a_turn_that_a_deploy_puts_behind_a_full_limit(cluster, client, concurrency, is_safe):
     tickets[:] = [1]
 
-    @tallystick.workflow(name="reordered-turns", strict=True)
+    @tallystick.workflow(name="reordered-turns")
     async def job(agent, concurrency):
         async def turn(ticket):
             async with agent.limit(tallystick.Limit(f"turns-{concurrency}", concurrency=concurrency)):
@@ -106,8 +106,6 @@ async def test_a_check_reports_a_turn_that_a_deploy_puts_behind_a_full_limit(clu
         for ticket in tickets:
             await client.agent("ann").send(ticket)
         if not is_safe:
-            await is_held(run)
-            assert "this is a different call, which should be made" in (await run.info()).detail
-            assert "Another task waits at agent.limit" in (await run.info()).detail
+            assert (await hold_of(run)).divergence.code == "changed_arguments"
             await run.resolve("repeat")
         await run.result(timeout_s=60)

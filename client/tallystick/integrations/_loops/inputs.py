@@ -140,6 +140,7 @@ class LoopInput:
 
     def _choose(self, name_at: Callable[[int], str], ignored: set[str]) -> int:
         find, passed = self._replay.stored.find, self.turns.passed
+        is_of_later_work = self._replay.after_error(self._scope).is_of_later_work
         left: dict[str, int] = {}
         oldest_fit = 0
         for at in itertools.count():
@@ -148,6 +149,8 @@ class LoopInput:
             if (stored := find(name_at(count := passed[at]))) is None:
                 break
             left[stored.name] = count
+            if is_of_later_work(stored.name) and (not self.id[1] or self._differing(stored)):
+                continue  # A retry has yet to reach its item, although the inputs may look equal.
             if TURN_KEY not in stored.arguments:
                 if not oldest_fit and (self.id[1] or self._fits_without_digests(stored, count)):
                     return count
