@@ -18,17 +18,12 @@ from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
 from tallystick._model.digests import digest_of
-from tallystick._rpc.calls import REFUSE_WRITE
+from tallystick._model.divergence import Divergence
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL, checks_text
-from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, due_nodes, guards_before, shape_of
+from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, due_nodes, guards_before, shape_of
 from tallystick.integrations.langgraph.interrupts import is_asked_per_call, tools_in
-from tallystick.runs.call import Call
-from tallystick.runs.identity import call_name
-from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope
-from tallystick.runs.history import StoredCall
 from tallystick.workflows.execution import Execution
 
 _NODE: Final = "HumanInTheLoopMiddleware.after_model"
@@ -47,14 +42,14 @@ async def check_approvals(root: Pregel[Any], shape: Shape, config: RunnableConfi
             elif task.name == _NODE:
                 needed = await _tools_to_approve(root, graph, state, config, context)
                 if lost := Counter(tools_in(asked)) - needed:
-                    raise lost_answer_error(f"tool/{min(lost)}")
+                    raise _lost_approval(f"tool/{min(lost)}")
                 if added := needed - Counter(tools_in(asked)):
                     raise Invalid(
                         f"an approval is now needed for tool/{min(added)}, which changes a question that is open. The "
                         "run continues only if that question gets a yes, so let it finish before you deploy"
                     )
             elif _NODE in old.keys() - graph.nodes and is_asked_per_call(asked):
-                raise lost_answer_error(f"task/{task.name}")
+                raise _lost_approval(f"task/{task.name}")
 
     if _has_node(shape, _NODE):
         await check(root, shape, await root.aget_state(config))
@@ -119,32 +114,18 @@ class SkippedGuards:
 
 
 async def _stop_unapproved(scope: Scope, checkpoint_id: str, tools: str) -> None:
-    """Hold a strict run, and fail any other, until a person lets these tools continue without their approval."""
-    notes, divergence = scope.run.replay.notes, scope.run.replay.divergence
-    problem = (
-        f"an approval is now needed for {tools}, but this turn is past the node that asks for it. Such a call may "
-        "already have taken effect. It keeps its effect key if this run continues, and gets another in a new run"
+    """Hold the run until a person lets these tools continue without their approval."""
+    message = (
+        f"An approval is now needed for {tools}, but this turn is past the node that asks for it. The call may already "
+        "have taken effect. With `repeat`, it is made without that approval, and keeps its effect key."
     )
-    if notes.get(BEGUN, key := digest_of(["waived", checkpoint_id, tools])):
-        return
-    call = Call(scope.caller(), tools, "", call_name(scope.run.name, "approval", key, 1), key=key)
+    doubt = Divergence("added_approval", message, new_call=tools)
     with cast("Execution", scope.run.execution).suspension.calling(scope):
-        passed = [StoredCall(call.name, key, can_be_kept=False)]
-        if divergence.decide and (decision := await divergence.decide(call, passed, problem)):
-            notes.replace(BEGUN, key, {}, [decision.hold])
-            await notes.write()
-            return
-    if not scope.run.replay.was_retried_after(["unapproved", checkpoint_id, tools]):
-        if not REFUSE_WRITE.get():
-            await notes.write()
-        raise Invalid(
-            f"{problem}. A retry continues without that approval, unless a person has declined the call. To be asked, "
-            f"check which effects have happened, and {SEND_AGAIN}"
-        )
-    notes.warn(  # Whoever has retried the run may not have seen its error.
-        f"a retry has continued with {tools} without the approval that is now needed. Check whether its effect is "
-        "wanted"
-    )
+        await scope.run.replay.journal.confirm(scope, digest_of(["waived", checkpoint_id, tools]), doubt)
+
+
+def _lost_approval(label: str) -> Invalid:
+    return Invalid(f"{label} no longer gets the approval at which this turn is waiting. {DEPLOY_EARLIER}")
 
 
 async def _tools_to_approve(

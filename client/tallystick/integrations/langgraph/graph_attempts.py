@@ -10,7 +10,6 @@ from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.retries.failed_calls import check_next_attempt, cleanup_warnings
-from tallystick.runs.retries.handled_failures import unless_handled
 from tallystick.workflows.failed_cleanups import check_cancelled_attempt, is_in_loser
 
 
@@ -42,7 +41,7 @@ def prepare_next_attempt(part: Part, error: BaseException) -> list[Note]:
     is_interrupted = isinstance(error, GraphBubbleUp)
     forgotten = scope.failures.that_ended(error, is_strict=not is_interrupted)
     if not is_interrupted:
-        forgotten = unless_handled(scope, error, forgotten)
+        forgotten = scope.run.replay.journal.without_handled(scope, forgotten)
     if not isinstance(error, Exception):  # A timeout or a cancel may have cut off a fallback.
         forgotten = [each for each in forgotten if not scope.failures.has_work_after(each)]
     elif not is_interrupted:

@@ -13,7 +13,6 @@ from langgraph.types import PregelTask, StateSnapshot
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Conflict, Invalid
-from tallystick.integrations._loops.missed_answers import has_open_question
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
@@ -23,6 +22,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     obstacle,
     warnings_of_nodes,
 )
+from tallystick.runs.identity import ASK
 from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope
 
@@ -73,7 +73,7 @@ class Continuation:
         before, after = await self._graph.aget_state(own), await self._graph.aget_state(edited)
         due = {each.name for each in after.tasks}
         waiting = {task.name for task in before.tasks if any(each.id in asked for each in task.interrupts)}
-        if has_open_question(step) and due.isdisjoint(nodes := {each.name for each in before.tasks}):
+        if _has_open_question(step) and due.isdisjoint(nodes := {each.name for each in before.tasks}):
             waiting = nodes
         for node in sorted(waiting - _interrupted(after)):
             if node not in due:
@@ -118,6 +118,11 @@ class Continuation:
             before = await self._saver.aget_tuple(start) if start else None
             first = before.metadata["step"] + 2 if before else 0  # The input takes two checkpoints.
         return RecursionLimit(limit, first)
+
+
+def _has_open_question(step: Scope) -> bool:
+    replay = step.run.replay
+    return any(each.label == ASK and not replay.has_result(each.name) for each in replay.stored.made_in([step.inside]))
 
 
 def _interrupted(state: StateSnapshot) -> set[str]:

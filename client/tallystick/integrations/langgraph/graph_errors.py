@@ -17,10 +17,12 @@ from pydantic import ValidationError
 from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
 from tallystick.integrations.langgraph.graph_parts import Part
+from tallystick.runs.call import Call
 from tallystick.runs.notes import BEGUN, FAILURE, Note
+from tallystick.runs.origin import Origin
 from tallystick.runs.retries.failed_calls import remembered_error
 from tallystick.runs.run import Run
-from tallystick.runs.scope import Scope
+from tallystick.runs.scope import Caller, Scope
 from tallystick.runs.stored_errors import stored_error
 
 
@@ -103,7 +105,7 @@ class StoredErrors:
         """Take the end of a chain, and store its error if it is a subgraph that its caller still waits for."""
         key, _ = self._subgraphs.pop(run_id, ("", None))
         if key and isinstance(error, Exception) and is_failure(error) and not caller.has_raised:
-            note = partial(self._note, key, error, has_key=has_key)
+            note = partial(self._note, key, error, caller.scope, key, has_key=has_key)
             self._on_loop(lambda: caller.scope.failures.add(error, [note()], is_waiting=False))
 
     def part_ends(self, part: Part, error: BaseException | None) -> None:
@@ -124,7 +126,11 @@ class StoredErrors:
             self._notes.withdraw(inner)
             return
         runs_again = self._must_run_again(part, error)
-        notes = [self._note(part.error_key, error, runs_again=runs_again, has_key=part.scope.has_used_key)]
+        # A retry may replace a failed tool call, unless that has had an effect.
+        name = part.error_key if part.scope.has_effect else part.scope.inside
+        notes = [
+            self._note(part.error_key, error, part.outer, name, runs_again=runs_again, has_key=part.scope.has_used_key)
+        ]
         if runs_again:  # The tool comes to the same error as long as its own calls do.
             self._repeated.setdefault((part.outer, part.scope.inside), []).extend(notes := notes + inner)
         else:
@@ -162,9 +168,16 @@ class StoredErrors:
         self._attempts[task, name] += 1
         return digest_of(["error", name, self._attempts[task, name]])
 
-    def _note(self, key: str, error: Exception, **facts: bool) -> Note:
-        stored = stored_error(error, self._run.replay.guard)
-        return self._notes.get(BEGUN, key) or self._notes.add(BEGUN, key, {"error": stored, **facts})
+    def _note(self, key: str, error: Exception, caller: Scope, name: str, **facts: bool) -> Note:
+        """The journal learns of the error too, since the calls that follow it become spare if it is retried."""
+        if (note := self._notes.get(BEGUN, key)) is None:
+            record = {"call": name, "origin": Origin(outer=caller.id).cause}
+            note = self._notes.add(
+                BEGUN, key, {"error": stored_error(error, self._run.replay.guard), **record, **facts}
+            )
+            call = Call(Caller(caller, is_thread=False, handling=None), "", "", name)
+            self._run.replay.journal.call_has_failed(call, note)
+        return note
 
 
 def is_failure(error: BaseException | None) -> bool:

@@ -15,7 +15,6 @@ from langgraph.checkpoint.serde.types import ERROR
 from tallystick._model.digests import digest_of
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_parts import Part
-from tallystick.integrations.langgraph.graph_tools import begun_labels
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.retries.failed_calls import remembered_error
@@ -53,7 +52,7 @@ class ErrorHandlers:
             self._run.loop.call_soon_threadsafe(self._note_effects, *self._nodes[node_id])
 
     def _note_effects(self, node: Part, turn: str) -> None:
-        labels = begun_labels(node) | ({node.label} if node.has_used_key else set())
+        labels = node.begun | ({node.label} if node.has_used_key else set())
         if labels and not self._notes.get(BEGUN, key := _effects_key(node, turn)):
             self._notes.add(BEGUN, key, {"step": node.graph_step, "labels": [*sorted(labels)]})
 

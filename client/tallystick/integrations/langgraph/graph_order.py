@@ -61,16 +61,15 @@ class StartOrder:
             for each in note.value.get("starts", ()):
                 self._learn(_Start(*each))
 
-    def check_subgraph(self, task: Part, ns: str, given: object, *, is_strict: bool) -> None:
+    def check_subgraph(self, task: Part, ns: str, given: object, *, is_continued: bool) -> None:
         """Refuse to continue a subgraph with the input of another.
 
         Args:
-            is_strict: also refuse an input that a new reply of the task's model has changed.
+            is_continued: it has a checkpoint, so a new reply of the task's model must not change its input.
         """
-        task.starts.add(ns)
         self._check(task, start := _Start(digest_of(["subgraph", task.ns]), ns, content_digest(given)))
         self._inputs[ns] = start.digest
-        if is_strict and self._has_changed(start) and task.has_reply():
+        if is_continued and self._has_changed(start) and task.has_reply():
             task.refusal = Invalid(
                 f"{task.label} has called its model again and gives a subgraph another input than before, but would "
                 "get the result for the earlier one. Call that subgraph in a later node or in after_model middleware, "
@@ -94,7 +93,6 @@ class StartOrder:
         """Refuse to give a call of a `@task` the result of another."""
         calls = self._arguments.setdefault(task.ns, [])
         calls.append(_Start(digest_of(["arguments", task.ns]), str(len(calls)), content_digest(given)))
-        task.starts.add(calls[-1].place)
         self._check(task, calls[-1])
 
     def check_function(self, task: Part, label: str, number: int) -> bool:

@@ -13,12 +13,25 @@ from pydantic_core import to_jsonable_python
 from tallystick.errors import Invalid, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.errors import is_cancelled
-from tallystick.integrations._loops.moved_keys import began_with_own_key
-from tallystick.runs.retries.dropped_effects import Effects
+from tallystick.runs.call import Call
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.values import Cancelled
+
+
+@dataclass(eq=False)
+class Entry:
+    """A tool call, a subgraph or a `@task` in the history of its caller.
+
+    Attributes:
+        is_certain: each attempt at the caller starts it. After the result of a model or a tool, which isn't stored,
+            the caller may take another way. Such an entry joins the history only with its first effect or question.
+    """
+
+    call: Call
+    is_certain: bool
+    is_stored: bool = False
 
 
 @dataclass(eq=False)
@@ -35,9 +48,11 @@ class Part:
         inner: the calls that it has begun.
         runner: the asyncio task that executes it, unless it is on a thread or has failed.
         asked_for: the ids of the tool calls that its own model calls have returned.
-        tool_calls: by the label of each tool that a task has called, the ids of those calls.
-        starts: the places of the subgraphs and `@task` calls that a task has started.
-        counted_starts: grows with each of those, and with each tool that one of its tools calls.
+        has_called_tool: it is a task that has called a tool.
+        entry: its own place in its caller's history, or that of its subgraph.
+        started: the entries of its subgraphs, by LangChain's ids for their runs, and of its `@task` calls.
+        begun: the labels of the tools, and of the tasks with keys, that have begun in a task at any depth.
+        counted_starts: grows with each subgraph and `@task` of a task, and with each tool that one of its tools calls.
         error_key: the key of the note for its error, if it is a `@task`, or a tool outside steps.
         has_failed_before, is_skipped: this attempt has a stored error; it gets that error instead of running.
         calling_task, starts_before: the task of such a tool, and its `counted_starts` when the tool began.
@@ -47,6 +62,7 @@ class Part:
         failed_with_keys: by their requests, the labels of its failed tool calls that had used an effect key.
         used: what a model has reported so far, until its complete reply is counted.
         call_chunks: the parts of tool calls that a model has streamed so far.
+        has_effect: it or one of its steps has had an effect. Those of its subgraphs don't count.
         is_awaited: async code on the run's event loop has called this task or tool, so its error can be held back.
         is_admitted: it has got its permit, or needs none.
         has_raised: it has ended with an error, an interrupt or a cancel.
@@ -76,6 +92,7 @@ class Part:
     is_silent: bool = False
     has_tokens: bool = False
     has_used_key: bool = False
+    has_effect: bool = False
     has_results: bool = False
     has_raised: bool = False
     has_own_failure: bool = False
@@ -99,14 +116,12 @@ class Part:
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)
-    tool_calls: dict[str, set[str]] = field(default_factory=dict)
-    starts: set[str] = field(default_factory=set)
+    has_called_tool: bool = False
+    entry: Entry | None = None
+    started: dict[object, Entry] = field(default_factory=dict)
+    begun: set[str] = field(default_factory=set)
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        # These don't belong to the scope, whose effects would include a subgraph's. That continues from a checkpoint.
-        self.effects = Effects(self.scope, self.label, had_own_key=began_with_own_key(self.scope, self.scope.identity))
 
     @property
     def is_call(self) -> bool:
@@ -131,7 +146,7 @@ class Part:
 
     def with_effects(self) -> str:
         """Return the label of the innermost part, from this one outward, that has had an effect, or else ""."""
-        return self.label if self.effects.has_any else self.parent.with_effects() if self.parent else ""
+        return self.label if self.has_effect else self.parent.with_effects() if self.parent else ""
 
     def subgraphs(self) -> list[str]:
         """Return the `ns` of each subgraph around it."""

@@ -12,7 +12,8 @@ import logging
 import re
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -42,7 +43,6 @@ from tallystick.integrations._loops.cut_calls import (
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
 from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
-from tallystick.integrations._loops.missed_answers import MissedAnswers, lost_answer_error, was_asked_too_late
 from tallystick.integrations._loops.moved_keys import check_first_key
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.reruns import Reruns
@@ -56,6 +56,14 @@ from tallystick.integrations.langgraph.graph_attempts import (
 from tallystick.integrations.langgraph.graph_continuing import RecursionLimit
 from tallystick.integrations.langgraph.graph_errors import StoredErrors, is_failure
 from tallystick.integrations.langgraph.graph_handlers import ErrorHandlers
+from tallystick.integrations.langgraph.graph_journal import (
+    THREAD_WAITS_S,
+    AnsweredInterrupts,
+    TaskJournal,
+    Wait,
+    refuse_cleanup,
+    scope_of_interrupt,
+)
 from tallystick.integrations.langgraph.graph_order import StartOrder, warn_if_uneven
 from tallystick.integrations.langgraph.graph_parts import Part, stable_json
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
@@ -68,16 +76,6 @@ from tallystick.integrations.langgraph.graph_streams import note_unparsed, strea
 from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, warn_of_repeated_tasks
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_timeouts import FailingStarts, LateModelError, Timeouts
-from tallystick.integrations.langgraph.graph_tools import (
-    check_own_key,
-    forget_begun_tools,
-    is_shared_id,
-    note_begun_tool,
-    note_in_outer_tasks,
-    note_shared_ids,
-    warn_of_dropped_tools,
-)
-from tallystick.integrations.langgraph.interrupts import is_asked_per_call
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limits.limit_block import AROUND
@@ -92,8 +90,10 @@ from tallystick.workflows.execution import Execution
 from tallystick.workflows.uncounted_calls import watching_calls
 from tallystick.workflows.values import Suspended
 
-_THREAD_WAITS_S: Final = 1.0
-"""How long a tool's thread waits for a note. The event loop that writes it may itself be waiting for that thread."""
+_OTHER_ARGUMENTS: Final = (
+    "{} runs again with the same effect_key but other arguments, so its result may not describe the effect that has "
+    "happened. Check that effect. If middleware changes the arguments, compute them in a step"
+)
 _NS: Final = "langgraph_checkpoint_ns"
 _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
@@ -112,10 +112,9 @@ class GraphTasks(BaseCallbackHandler):
 
     Attributes:
         failed: by the id of each error, the error and the innermost part that it has ended.
-        interrupted_steps: the ids of the interrupts that were raised inside a step.
+        interrupted_steps: by the id of each interrupt that was raised inside a step, the name of that step.
         finished_with_tools: the ids of the finished tasks that have called a tool.
         interrupted: by the id of each interrupt, the innermost part that it has ended.
-        answers: those that its tasks and tools must not skip.
         shapes: those of the subgraphs that its code invokes.
         callbacks: the handlers that the graph's config needs.
         mixes_answers: parallel calls in one task have raised interrupts, which LangGraph knows only by their order.
@@ -133,6 +132,7 @@ class GraphTasks(BaseCallbackHandler):
         shapes: InvokedShapes,
         handlers: ErrorHandlers,
         *,
+        answered: AnsweredInterrupts,
         reruns: Reruns,
         on_tool: Callable[[str], None] | None,
         recursion: RecursionLimit | None,
@@ -150,12 +150,12 @@ class GraphTasks(BaseCallbackHandler):
         self.failed: Final[dict[int, tuple[BaseException, Part]]] = {}
         self.failed_nodes: Final[dict[str, tuple[Part, Exception]]] = {}
         """By their `ns`, the nodes whose last attempts have failed. Of parallel errors, LangGraph raises one."""
-        self.interrupted_steps: Final[set[str]] = set()
+        self.interrupted_steps: Final[dict[str, str]] = {}
         self.finished_with_tools: Final[set[str]] = set()
         self.mixes_answers = self.has_called_model = self._was_cut = False
         self._held_starts: dict[UUID, Callable[[], Awaitable[None]]] = {}
         """What tasks and tools have to await before they start."""
-        self.answers: Final = MissedAnswers(scope)
+        self._journal = TaskJournal(scope.run, answered, self._on_loop)
         self._unsaved: Callable[[str], UnsavedTurn] = lambda task: UnsavedTurn(scope.run.replay.notes, [turn, task])
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
         self._text = GraphText(scope, turn)
@@ -185,7 +185,6 @@ class GraphTasks(BaseCallbackHandler):
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Let the block invoke the graph. A call that is late ends it with `TimeoutError` or `LateModelError`."""
-        await self.answers.load()
         _RUNNING.set(self)
         _FAILING.set(self._failing)
         scope, has_limit = self._root.scope, bool(self._options.model.limit)
@@ -204,7 +203,7 @@ class GraphTasks(BaseCallbackHandler):
                 raise
             # A callback can raise an error only at the start of a call, so a fallback needs another invocation.
             for late in self._timeouts.late:
-                if self._parts.get(late.ns, late).tool_calls:  # That would repeat them.
+                if self._parts.get(late.ns, late).has_called_tool:  # That would repeat them.
                     error = late.timeout_error()
                     self.failed[id(error)] = (error, late)
                     raise error from None
@@ -228,14 +227,17 @@ class GraphTasks(BaseCallbackHandler):
 
     def check_input(self, ns: str, found: CheckpointTuple | None, run_id: UUID, given: object) -> None:
         """Check a subgraph that has read its checkpoint. LangGraph knows a task's subgraphs only by their order."""
+        is_invoked = run_id in self._started and run_id not in self._open  # Otherwise, a node only reads a state.
+        if is_invoked and (caller := self._parts[run_id]) is not self._root:
+            self._journal.start_entry(caller, run_id)
         if (task := self._parts.get(ns) or self._parts.get(ns.rpartition("|")[0])) is None:
             return
         if run_id in self._chains:
             self._parts[run_id].check_waiting()
             self._subgraphs[run_id] = ns
-        self._order.check_subgraph(task, ns, given, is_strict=bool(found) and self._execution.is_strict)
+        self._order.check_subgraph(task, ns, given, is_continued=bool(found))
         self.shapes.check(task, ns, found, cast("list[object]", given)[1])
-        if run_id in self._started and run_id not in self._open:  # Otherwise, a node only reads a state.
+        if is_invoked:
             self._begin_subgraph(run_id, self._parts[run_id], ns)
         if found:
             warn_of_repeated_tasks(self._run, found)
@@ -249,32 +251,18 @@ class GraphTasks(BaseCallbackHandler):
 
     def check_arguments(self, given: object) -> None:
         """Check a call of a `@task`, before its caller can get a stored result."""
-        if task := self._parts.get(self._caller({})[0].ns):
+        if task := self._parts.get((caller := self._caller({})[0]).ns):
             self._order.check_arguments(task, given)
+            self._journal.start_entry(caller, object())
             task.counted_starts += 1
 
-    def check_new_interrupt(self, interrupt_id: str, value: Any) -> None:
-        """Warn if an interrupt comes too late for the effect of its part, or of the tool that it asks about."""
-        if part := self.interrupted.get(interrupt_id):
-            name, label = part.scope.inside, part.label
-            if is_asked_per_call(value):
-                label = f"tool/{value.get('name')}"
-                digest = call_digest(label, name, stable_json(value.get("tool_call_id")))
-                name = call_name(self._run.name, label, digest, 1)
-            if self.answers.warn_if_too_late(name, label):  # That warning also covers a tool that is then declined.
-                forget_begun_tools(part)
-
     def _check_call(self, part: Part, action: Action) -> None:
-        """Stop a part before it acts without an answer, or repeats an effect with another key."""
-        if isinstance(action.handling, GraphInterrupt):  # A stored cleanup wouldn't run again after the answer.
-            warn_once(
-                f"{part.label} calls {action.label} while an interrupt suspends it, so that call isn't made now. A "
-                "`finally` block runs again after the answer. To announce the question, make the call before it"
-            )
-            raise action.handling
+        """Stop a part before it acts out of turn, or repeats an effect with another key."""
         task = self._parts.get(part.ns, part)
-        task.refusal = task.refusal or self.answers.check_call(part.scope, part.label, action, part.task)
+        if self._is_beside_subgraph(part, action):
+            self._journal.leave_out(action.name)
         task.refusal = task.refusal or self.storage.check_action(part, action)
+        task.refusal = task.refusal or self._journal.check_action(part, action)
         uses_key = action.uses_key and action.scope is part.scope
         if uses_key:
             task.refusal = task.refusal or self._reruns.check_key(part.label, action)
@@ -285,21 +273,39 @@ class GraphTasks(BaseCallbackHandler):
             self._handlers.check_key(part.label, [task, *(callers := self._tasks_around(task))], self._turn)
             if callers and not task.is_function:
                 self._order.check_key(callers[0], task.graph_ns, part.label)
-            if not part.is_call:
-                self._on_loop(partial(note_in_outer_tasks, self._tasks_around(part), part.label))
-            elif is_own:
-                task.refusal = check_own_key(task, part)
-            task.refusal = task.refusal or check_first_key(part.scope, part.label, is_own=is_own)
+            for each in () if part.is_call else callers:
+                each.begun.add(part.label)
+            if is_own and self._journal.has_other_arguments(part):
+                self._run.warn(_OTHER_ARGUMENTS.format(part.label))
+            task.refusal = check_first_key(part.scope, part.label, is_own=is_own)
         if task.refusal:
             raise task.refusal
-        part.effects.add(action)
+
+    def _is_beside_subgraph(self, part: Part, action: Action) -> bool:
+        is_own_call = action.scope is part.scope and action.name != part.scope.inside
+        return is_own_call and not action.label.startswith("task/") and not self._started.isdisjoint([*part.started])
 
     def _check_end(self, run_id: UUID) -> None:
-        if (part := self._open.get(run_id)) and (part.refusal or self.answers.lacks_interrupt(part.task)):
-            # Its code may have caught the refusal.
-            part.refusal = part.refusal or lost_answer_error(part.label, has_ended=True)
+        if (part := self._open.get(run_id)) and part.refusal:  # Its code may have caught the refusal.
             self._end(run_id, part.refusal)
             raise part.refusal
+
+    async def _reach_end(self, run_id: UUID, error: BaseException | None) -> None:
+        """Wait until the journal lets an awaited task or tool end."""
+        if (part := self._open.get(run_id)) and isinstance(error, Exception | None):
+            await self._journal.end(part, error, has_raised_interrupt=self._is_new_interrupt(error))
+
+    def _reach_end_blocking(self, run_id: UUID, error: BaseException | None) -> None:
+        """Do the same for one that blocking code has called."""
+        if (part := self._open.get(run_id)) and part.label != "model":
+            is_new = self._is_new_interrupt(error)
+            if refusal := self._journal.end_blocking(part, error, has_raised_interrupt=is_new):
+                part.refusal = refusal
+                self._check_end(run_id)
+
+    def _is_new_interrupt(self, error: BaseException | None) -> bool:
+        """Return whether an error is an interrupt that has yet to end its first part."""
+        return isinstance(error, GraphInterrupt) and any(each.id not in self.interrupted for each in error.args[0])
 
     async def _write_notes(self) -> None:
         with outside_runs(), self._execution.suspension.reaching_store():
@@ -316,19 +322,30 @@ class GraphTasks(BaseCallbackHandler):
         """End a failed task or tool once the work in it and beside it has ended, and store its error for its caller."""
         is_due = self._is_for_caller(run_id, error)
         if (part := self._open.get(run_id)) and part.is_awaited:
+            if self._is_new_interrupt(error):
+                self._journal.interrupt_is_raised(part)
             await self._settling.settle(run_id, error)
+            await self._reach_end(run_id, error)
             self._end_with_error(run_id, error)
         elif run_id in self._subgraphs:
             self._end_with_error(run_id, error)
         if is_due and not self._execution.suspension.over.done():
             await self._write_notes()
 
-    async def end_function(self, run_id: UUID, result: object) -> None:
-        """End an awaited `@task` once its result is noted."""
-        if (part := self._open.get(run_id)) and part.is_function and part.is_awaited:
-            self._order.check_result(part, result)
-            await self._write_notes()
+    async def end_task(self, run_id: UUID, result: object) -> None:
+        """End an awaited task once it has repeated its history, and a `@task` once its result is noted."""
+        if (part := self._open.get(run_id)) and part.is_awaited:
+            await self._reach_end(run_id, None)
+            if part.is_function:
+                self._order.check_result(part, result)
+                await self._write_notes()
             self._end_with_result(run_id)
+
+    async def end_tool(self, run_id: UUID, output: object) -> None:
+        """Do the same for an awaited tool."""
+        if (part := self._open.get(run_id)) and part.is_awaited:
+            await self._reach_end(run_id, None)
+            self._end_call(run_id, output)
 
     def _is_for_caller(self, run_id: UUID, error: BaseException) -> bool:
         """Return whether this error gets a note, which has to be stored before the caller can begin a fallback."""
@@ -363,8 +380,10 @@ class GraphTasks(BaseCallbackHandler):
                 warn_if_uneven(parent, part.label)
                 self._parts[parent.ns].counted_starts += 1
                 stored = self.errors.function_begins(part)
+                part.entry = next(reversed(parent.started.copy().values()), None)
             elif parent is not self._root:
                 parent.check_waiting()
+                part.entry = self._journal.start_entry(parent, event.get("parent_run_id"))
                 self._begin_subgraph(event.get("parent_run_id"), parent, part.graph_ns)
             self._begin(run_id, parent, part)
             self._check_budget(run_id, part)
@@ -376,8 +395,8 @@ class GraphTasks(BaseCallbackHandler):
             if stored:  # Its caller has caught this error, but LangGraph would repeat the `@task`.
                 self._end(run_id, stored)
                 raise stored
-            if is_new_start:
-                self._store_before_start(run_id, None)
+            if (wait := self._journal.wait_before(part)) or is_new_start:
+                self._store_before_start(run_id, wait, None if is_new_start else THREAD_WAITS_S)
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **event: Any) -> None:
         if run_id in self._started:
@@ -387,26 +406,32 @@ class GraphTasks(BaseCallbackHandler):
         label = f"tool/{serialized.get('name')}"
         call_id = event.get("tool_call_id") or ""
         # A task that has called the model itself gets other ids when it runs again.
-        if call_id in task.asked_for or is_shared_id(task.scope, call_id):
+        if call_id in task.asked_for or self._note("shared id", call_id):
             call_id = ""
-        task.tool_calls.setdefault(label, set()).add(call_id)
-        task.retry = self._options.tool  # A retry of the task would repeat the tool.
-        part = self._begin_call(run_id, event, label, call_id or event.get("inputs") or input_str, self._options.tool)
+        task.has_called_tool, task.retry = True, self._options.tool  # A retry of the task would repeat the tool.
+        identity = call_id or event.get("inputs") or input_str
+        part = self._begin_call(run_id, event, label, identity, self._options.tool, has_id=bool(call_id))
         part.is_silent = True
         if event.get("tool_call_id"):
             part.arguments = digest_of(stable_json(event.get("inputs") or input_str))
         check_tool_input(self._run, label, input_str)
         self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:
-            self._on_loop(partial(note_begun_tool, task, part, call_id))
-            self._on_loop(partial(note_in_outer_tasks, self._tasks_around(task), label))
-            self._store_before_start(run_id, _THREAD_WAITS_S)  # Middleware may refuse the tool after a crash.
+            for each in (task, *self._tasks_around(task)):
+                each.begun.add(label)
+            self._store_before_start(run_id, self._journal.wait_before(part), THREAD_WAITS_S)
 
-    def _store_before_start(self, run_id: UUID, thread_waits_s: float | None) -> None:
-        """Store that a `@task` or tool begins before it can have an effect."""
+    def _store_before_start(self, run_id: UUID, wait: Wait | None, thread_waits_s: float | None) -> None:
+        """Let a task or tool wait for its turn, and store that it begins before it can have an effect."""
+
+        async def start() -> None:
+            if wait:
+                await wait()
+            await self._write_notes()
+
         if running_loop() is self._run.loop:
-            self._held_starts[run_id] = self._write_notes
-        else:
+            self._held_starts[run_id] = start
+        elif not (wait and self._journal.wait_on_thread(start)):
             self._write_from_thread(thread_waits_s)
 
     def _write_from_thread(self, waits_s: float | None) -> None:
@@ -468,7 +493,7 @@ class GraphTasks(BaseCallbackHandler):
                 self._on_loop(partial(self._text.note, part.scope.inside, str(reply.text), part.ns))
             message = getattr(reply, "message", None)
             if ids := [each["id"] for each in getattr(message, "tool_calls", ())]:
-                self._on_loop(partial(note_shared_ids, self._root.scope, ids))
+                self._on_loop(partial(self._note_shared_ids, ids))
             if not part.is_in_step and (task := self._parts.get(part.ns)):
                 task.asked_for.update(ids)
             used = getattr(message, "usage_metadata", None) or {}
@@ -481,9 +506,21 @@ class GraphTasks(BaseCallbackHandler):
                 self._end(run_id, refusal)
                 raise
         replies = [getattr(each, "message", each.text) for group in response.generations for each in group]
-        self.on_tool_end(replies, run_id=run_id)
+        self._end_call(run_id, replies)
+
+    def _note_shared_ids(self, ids: Iterable[str | None]) -> None:
+        """Remember the ids that a model's reply has given to several tool calls, since they identify none of them."""
+        for call_id, calls in Counter(ids).items():
+            if call_id and calls > 1:
+                self._add("shared id", call_id)
+                write_notes_soon(self._root.scope)
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **_: Any) -> None:
+        if not ((part := self._open.get(run_id)) and part.is_awaited):
+            self._reach_end_blocking(run_id, None)
+            self._end_call(run_id, output)
+
+    def _end_call(self, run_id: UUID, output: object) -> None:
         part = self._open.get(run_id)
         if part and self.permits and self.permits.has_missed(run_id):
             raise Invalid(f"{part.label} has blocked the event loop, so it couldn't wait for its limit. Use ainvoke")
@@ -514,9 +551,10 @@ class GraphTasks(BaseCallbackHandler):
             await self._on_finished(part.ns.rpartition(":")[2], output.tool_call_id)
 
     def on_chain_end(self, outputs: object, *, run_id: UUID, **_: Any) -> None:
-        if (part := self._open.get(run_id)) and part.is_function:
-            if part.is_awaited:
-                return
+        if (part := self._open.get(run_id)) and part.is_awaited:
+            return
+        self._reach_end_blocking(run_id, None)
+        if part and part.is_function:
             self._order.check_result(part, outputs)
             self._write_from_thread(None)
         self._end_with_result(run_id)
@@ -527,10 +565,13 @@ class GraphTasks(BaseCallbackHandler):
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         if not ((part := self._open.get(run_id)) and part.is_awaited):
+            if part and self._is_new_interrupt(error):
+                self._journal.interrupt_is_raised(part)
+            self._reach_end_blocking(run_id, error)
             is_due = self._is_for_caller(run_id, error)
             self._end_with_error(run_id, error)
             if is_due and not self._execution.suspension.over.done():
-                self._write_from_thread(_THREAD_WAITS_S)
+                self._write_from_thread(THREAD_WAITS_S)
 
     def _end_with_error(self, run_id: UUID, error: BaseException) -> None:
         part = self._open.get(run_id)
@@ -590,7 +631,15 @@ class GraphTasks(BaseCallbackHandler):
         return part
 
     def _begin_call(
-        self, run_id: UUID, event: Mapping[str, Any], label: str, identity: object, retry: RetryPolicy, model: str = ""
+        self,
+        run_id: UUID,
+        event: Mapping[str, Any],
+        label: str,
+        identity: object,
+        retry: RetryPolicy,
+        model: str = "",
+        *,
+        has_id: bool = False,
     ) -> Part:
         """Equal calls are counted. One that follows a failed one is its retry, and gets its name and so its key."""
         parent, outer = self._caller(event)
@@ -599,8 +648,12 @@ class GraphTasks(BaseCallbackHandler):
         with self._lock:
             failed = self._failed_names.get((outer, request))
             name = failed.pop() if failed else call_name(self._run.name, label, digest, outer.counts.next(digest))
-        part = Part(label, parent.ns, parent.task, self._scope(outer, name), outer, retry, model)
+        part = Part(
+            label, parent.ns, parent.task, self._scope(outer, self._journal.tool_name(name)), outer, retry, model
+        )
         part.request, part.is_in_step = request, parent.is_in_step or outer is not parent.scope
+        if not (label == "model" or part.is_in_step or parent is self._root):
+            part.entry = self._journal.tool_entry(parent, part, has_id=has_id)
         error: Exception | None = self._timeouts.earlier_error(part)
         if label != "model" and not (part.is_in_step or error):
             error = self.errors.tool_begins(part, self._parts.get(parent.ns, parent))
@@ -640,9 +693,6 @@ class GraphTasks(BaseCallbackHandler):
     def _scope(self, outer: Scope, name: str) -> Scope:
         scope = Scope(self._run, name, Caller(outer, is_thread=False, handling=None))
         scope.effect_key, scope.may_suspend, scope.blocking_agent = "", outer.may_suspend, outer.blocking_agent
-        outer.record_call(name)
-        # LangGraph skips finished tasks, so a replay that doesn't ask for their steps hasn't diverged.
-        scope.record_call(_tasks_in(scope))
         return scope
 
     def _admit(self, part: Part) -> None:
@@ -654,6 +704,7 @@ class GraphTasks(BaseCallbackHandler):
     def _begin(self, run_id: UUID, parent: Part, part: Part) -> None:
         def begin() -> None:
             self._execution.suspension.count_call(part.outer, 1)
+            self._run.replay.journal.cursor(part.scope)
             warn_of_earlier_attempt(part)
             if not part.retry.limit:
                 self._admit(part)
@@ -664,7 +715,7 @@ class GraphTasks(BaseCallbackHandler):
             self._stop_cut_thread()
         if part.label != "model":
             self._check_call(parent, Action(parent.scope, part.label, part.scope.inside))
-        part.scope.on_call, part.scope.is_graph_part = partial(self._check_call, part), True
+        part.scope.on_call, part.scope.before_call = partial(self._check_call, part), partial(refuse_cleanup, part)
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
         part.runner = self._runner()
@@ -696,7 +747,7 @@ class GraphTasks(BaseCallbackHandler):
             self._end(inner, asyncio.CancelledError(), is_abandoned=is_abandoned or not is_cancel)
         scope = part.scope
         if isinstance(error, GraphInterrupt) and scope.failures.is_of_calls(error):
-            self.interrupted_steps.update(each.id for each in error.args[0])
+            self.interrupted_steps.update({each.id: scope_of_interrupt(part, error) for each in error.args[0]})
         self._check_repeats(part, error)
         self._pass_on_refusal(part, error)
         record_tool_end(part, error)
@@ -726,20 +777,14 @@ class GraphTasks(BaseCallbackHandler):
                 if part.label.startswith("tool/") and not part.runner:
                     keep_worker(self._root.scope)
                 if not self._timeouts.invocation.expired():
-                    self._execution.control.abandoned.add_tool(part.effects, part.label, self._root.scope.inside)
+                    self._execution.control.abandoned.add_tool(scope, part.label, self._root.scope.inside)
             if isinstance(error, ParentCommand | None):
-                self.answers.check_end(scope, part.label)
                 self._execution.waits.cuts.close_questions(scope)
                 self._execution.waits.check_has_permit(scope, part.label)
                 self._execution.tool_children.tool_returns(scope)
                 for ns in sorted(part.failed_subgraphs):
                     self._unsaved(self._outermost(part).task).abandon(ns)
                 self._unsaved(scope.inside).withdraw()
-                if not part.is_call:
-                    warn_of_dropped_tools(part)
-            if isinstance(error, ParentCommand | None) or (has_own_failure and not part.is_skipped):
-                failure = part.refusal or (error if has_failed else None)
-                part.effects.check_end(failure, has_warning=was_asked_too_late(scope))
             # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
             may_continue = is_cancel and not (is_abandoned and part.label == "model")
             if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
@@ -792,7 +837,7 @@ class GraphTasks(BaseCallbackHandler):
             self._on_loop(lambda: [self._add("result", each.scope.inside, seen=seen) for each in calls])
         if error is None and not part.is_in_step:
             self._parts.get(part.ns, part).has_results = True
-            if part.tool_calls:
+            if part.has_called_tool:
                 self.finished_with_tools.add(part.ns.rpartition(":")[2])
         if isinstance(error, GraphInterrupt | Suspended) and part.has_results:
             has_finished_tool = any(each.label.startswith("tool/") for each in [*part.results])
@@ -824,8 +869,7 @@ class _Waiting(BaseCallbackHandler):
     """Does the waiting for async tasks and tools. `GraphTasks` can't wait, since blocking code calls it too.
 
     In a subgraph, LangChain calls the two handlers in any order. So this one passes each event to `GraphTasks` itself,
-    at the right moment, and `GraphTasks` takes a start only once and leaves their errors and the end of a `@task`
-    to this one.
+    at the right moment, and `GraphTasks` takes a start only once and leaves their ends to this one.
     """
 
     run_inline = raise_error = ignore_llm = ignore_chat_model = True
@@ -853,7 +897,11 @@ class _Waiting(BaseCallbackHandler):
 
     async def on_chain_end(self, outputs: object, *, run_id: UUID, **_: Any) -> None:
         if running_loop() is self._loop:
-            await self._tasks.end_function(run_id, outputs)
+            await self._tasks.end_task(run_id, outputs)
+
+    async def on_tool_end(self, output: object, *, run_id: UUID, **_: Any) -> None:
+        if running_loop() is self._loop:
+            await self._tasks.end_tool(run_id, output)
 
     async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         if running_loop() is self._loop:

@@ -102,7 +102,8 @@ class TurnThread:
         run, problem = self._scope.run, _CONTINUED.format(self._graph.get_name())
         if has_same_run:
             # A fixed script of prompts looks the same as a loop over items, so this goes only to the log.
-            if not (self.is_separate or run.replay.newest_outcomes.of_labels(self._scope, _INPUTS)):
+            has_input = any(each in run.replay.made_labels or run.replay.stored.has_label(each) for each in _INPUTS)
+            if not (self.is_separate or has_input):
                 warn_once(f"a further turn in one run {problem}")
         elif cast("Execution", run.execution).scheduled:
             run.warn(f"this scheduled run {problem}")

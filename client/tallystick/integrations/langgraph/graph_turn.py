@@ -10,11 +10,11 @@ import asyncio
 import itertools
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from random import Random
-from typing import Any, Final, TypedDict, cast
+from typing import Any, Final, NotRequired, TypedDict, cast
 
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
@@ -24,6 +24,7 @@ from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
 
 from tallystick._model.digests import digest_of
+from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON
 from tallystick._model.outline import outline
 from tallystick._model.question_names import YES_AND_NO
@@ -34,13 +35,12 @@ from tallystick.integrations._loops.agent_context import check_skipped, find_cha
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import is_outage
-from tallystick.integrations._loops.inputs import Background
+from tallystick.integrations._loops.inputs import LoopInput
 from tallystick.integrations._loops.loop import (
     Loop,
     open_loop,
     with_inherited,
 )
-from tallystick.integrations._loops.missed_answers import lost_answer_error
 from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
 from tallystick.integrations._loops.tool_variables import ToolVariables
 from tallystick.integrations.langgraph import interrupts
@@ -54,10 +54,16 @@ from tallystick.integrations.langgraph.graph_checks import (
 from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_handlers import ErrorHandlers
-from tallystick.integrations.langgraph.graph_identity import ENDS_STORED_TURN, GraphIdentity
+from tallystick.integrations.langgraph.graph_journal import INTERRUPT, AnsweredInterrupts
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
-from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN, Shape, shape_of, tools_of
+from tallystick.integrations.langgraph.graph_shape import (
+    DEFAULT_NAME,
+    SEND_AGAIN,
+    Shape,
+    has_nothing_in_common,
+    shape_of,
+)
 from tallystick.integrations.langgraph.graph_state import (
     check_stored_values,
     unknown_fields,
@@ -82,8 +88,7 @@ from tallystick.integrations.langgraph.unfinished_turns import (
 )
 from tallystick.runs.call import Call
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import ASK
-from tallystick.runs.notes import BEGUN, KEPT
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_futile
@@ -95,6 +100,13 @@ from tallystick.workflows.execution import Execution, execution_of
 _NO_AS_TEXT: Final = (
     "an interrupt has got a no as a text, which `if interrupt(...)` takes for a yes. That is fine if its node compares "
     "the text. Otherwise, check what the node has done. With a response_schema, an interrupt refuses such answers"
+)
+_CHANGED_INTERRUPT: Final = Divergence(
+    "changed_interrupt",
+    "A task raises another interrupt than before, so it could ignore an answer that wasn't yes. Deploy the earlier "
+    "code and retry the run. With `repeat`, that answer is dropped and the new question is asked.",
+    new_call=INTERRUPT,
+    stored_call=INTERRUPT,
 )
 _TIMES_ASKED: Final = 3
 _RUN_COUNTS: Final = {"run_model_call_count", "run_tool_call_count"}
@@ -278,19 +290,17 @@ async def run_graph(
         # A config that a node passes on also has LangGraph's own entries, which differ each time.
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
         thread = TurnThread(scope, graph, settings.get("thread_id"), key, is_subagent=loop.is_subagent)
-        shape = shape_of(graph)
-        parts = [*sorted(graph.nodes), *sorted(tools_of(shape))]
-        loop.check_order([thread.id, graph.get_name(), parts, outline(context), outline(own)])
         thread.warn_if_shared()
-        turn = _Turn(scope, loop, graph, saver, options, config, context, thread, shape)
-        topics = {"conversation": thread.id, "config": outline(own)}
-        return await turn.run(input, Background(topics, turn.code))
+        turn = _Turn(scope, loop, graph, saver, options, config, context, thread)
+        cast("LoopInput", loop.given).add({"conversation": thread.id, "config": outline(own)}, turn.code)
+        return await turn.run(input)
 
 
 class _Asked(TypedDict):
     """An interrupt as it is stored. Ids can repeat, so `key` adds the `count` of its task's answers and a digest.
 
-    `effects_of` is the label of an unfinished task or tool around it that has had an effect, or "".
+    `effects_of` is the label of an unfinished task or tool around it that has had an effect, or "". `inside` names the
+    task, tool or step that has raised it. The releases before 0.5.0 stored the labels of the task's calls instead.
     """
 
     key: str
@@ -301,7 +311,8 @@ class _Asked(TypedDict):
     schema: Any
     tools: list[str]
     tool_schemas: ToolSchemas
-    calls_before: dict[str, int]
+    inside: NotRequired[str]
+    calls_before: NotRequired[dict[str, int]]
     effects_of: str
 
 
@@ -319,13 +330,10 @@ class _Turn:
         config: RunnableConfig,
         context: object,
         thread: TurnThread,
-        shape: Shape,
     ) -> None:
         self._thread = thread
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
-        self._home: list[Any] = [scope.identity, loop.id]
-        """The step and the loop in which the turn began. After `keep`, they are those of the earlier code."""
         self._name = ""
         self._checked_answers: dict[str, int] = {}
         self._handlers = ErrorHandlers(scope.run)
@@ -346,8 +354,7 @@ class _Turn:
         self._checkpoints = 0
         self._thread_id = self._start = self._owner = ""
         self._raised: dict[str, tuple[Place, Interrupt]] = {}
-        self._questions: dict[str, tuple[str, int]] = {}
-        """By an interrupt's key, the step that asks it, and where an earlier execution has stored it, or else 0."""
+        self._answered = AnsweredInterrupts(scope.run)
         self._open_interrupts: list[_Asked] = []
         self._last_asked: set[str] = set()
         """The ids of the last interrupts, which stay here once they are answered."""
@@ -355,7 +362,7 @@ class _Turn:
         """The ids of the interrupts at which a person has said no, or has changed a tool call."""
         self._origins: dict[str, tuple[str, int]] = {}
         self._defaults = GraphDefaults(scope, graph)
-        self._shape = self._stored_shape = shape
+        self._shape = self._stored_shape = shape_of(graph)
         graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
         for each in graphs:
             warn_of_untracked_fields(scope.run, each)
@@ -377,30 +384,20 @@ class _Turn:
         home = [self._scope.identity, self._loop.id]
         return [*await self._thread.begin(self._saver, given, home), self._graph.get_name(), self._shape, home]
 
-    async def run(self, given: object, background: Background) -> Any:
-        await self._loop.find_turn("graph.begin", 0)
-        identity = GraphIdentity(self._scope, self._loop, self._graph.get_name(), self._shape)
-        if stored := await identity.stored_begin():  # Once this graph has asked for that step, no later one could.
-            await identity.continues(stored)
-            if self._loop.given and stored[0] == self._thread.id:
-                self._loop.given.caveat = ENDS_STORED_TURN
-        begin, call = partial(self._begin, given), partial(self._loop.call, background=background)
-        begun = await call("graph.begin", 0, begin, ONE_ATTEMPT, may_suspend=True, is_effect=True)
-        if not await identity.continues(begun):  # `keep` has just given it the turn of another key.
-            return await self.run(given, background)
-        self._thread_id, self._start, self._owner, _, shape, self._home = begun
-        self._name = digest_of([self._scope.run.name, *self._home])
+    async def run(self, given: object) -> Any:
+        begun = await self._loop.call(
+            "graph.begin", 0, partial(self._begin, given), ONE_ATTEMPT, may_suspend=True, is_effect=True
+        )
+        self._thread_id, self._start, self._owner, name, shape, home = begun
+        self._name = digest_of([self._scope.run.name, *home])
+        await self._check_same_graph(name, shape, home)
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
         self._stored_shape = note.value["shape"] if note else shape
         if note := self._scope.run.replay.notes.get(BEGUN, self._context_key):
             check_skipped(self._context, note.value)
             self._variables.check_skipped(note.value)
-        if REFUSE_WRITE.get():  # `check_runs` enters no step, so it wouldn't get to this check.
-            calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
-            with calling, self._scope.order.looking(), outside_runs(), if_over:
-                if await self._continued(self._scope):
-                    config = merge_configs(self._graph.config, self._config, self._at())
-                    await check_approvals(self._graph, self._stored_shape, config, self._context)
+        if REFUSE_WRITE.get():
+            await self._check_before_deploy()
         self._loop.reruns.turn = self._name
         try:
             return await self._run_to_end(given)
@@ -414,23 +411,56 @@ class _Turn:
                     await self._warn_of_lost_answers()
             raise
 
+    async def _check_same_graph(self, name: str, shape: Shape, home: JSON) -> None:
+        """Hold the run if another graph has begun the turn. An unnamed one is known only by its nodes and tools."""
+        own = self._graph.get_name()
+        if name != own or (own == DEFAULT_NAME and has_nothing_in_common(shape, self._shape)):
+            other = f"the graph {name!r}" if name != own else "a graph with other nodes or tools"
+            message = (
+                f"The code runs the graph {own!r} in a turn that {other} has begun. If that is still the same graph, "
+                "decide `keep`. Otherwise, let only new runs use it:"
+            )
+            remedy = 'if await agent.patched("new-graph"):'
+            doubt = Divergence("other_graph", f"{message} {remedy}", own, name, remedy=remedy)
+            with self._execution.suspension.calling(self._scope), outside_runs():
+                key = digest_of(["renamed", home, own])
+                await self._scope.run.replay.journal.confirm(self._scope, key, doubt, ["keep"])
+
+    async def _check_before_deploy(self) -> None:
+        """Make the checks of a turn that continues, since `check_runs` doesn't enter the step that has them."""
+        calling, if_over = self._execution.suspension.calling(self._scope), suppress(Conflict)
+        with self._failing_after_history(), calling, self._scope.order.looking(), outside_runs(), if_over:
+            if await self._continued(self._scope):
+                config = merge_configs(self._graph.config, self._config, self._at())
+                await check_approvals(self._graph, self._stored_shape, config, self._context)
+
+    @contextmanager
+    def _failing_after_history(self) -> Iterator[None]:
+        """Let `check_runs` report a refusal as a failure, since a worker comes to it only after the stored calls."""
+        try:
+            yield
+        except Invalid:
+            self._scope.run.replay.journal.make_spare(self._scope, 0, math.inf)
+            raise
+
     async def _run_to_end(self, given: object) -> Any:
         answers: dict[str, list[_Answer]] = {}
         in_steps, times = set[str](), Counter[str]()
+        call = partial(self._loop.call, retry=ONE_ATTEMPT, may_suspend=True)
+        name_of = partial(first_call_name, inside=self._scope.identity, loop_id=self._loop.id)
         for number in itertools.count():
-            end = await self._call("graph.run", number, partial(self._advance, given, answers))
+            end = await call("graph.run", number, partial(self._advance, given, answers), context=self._context)
             asked = self._open_interrupts = end["interrupts"]
             self._last_asked = {each["key"].partition(":")[0] for each in asked}
-            tasks = {each["task"]: _is_approval(each) for each in asked}
-            self._scope.run.replay.divergence.interrupted[self._name] = tasks
             if not asked:
                 break
-            seq = self._scope.run.replay.newest_outcomes.of_labels(self._scope, ["graph.run"])
             for at, each in enumerate(asked):
-                name = first_call_name("graph.interrupt", [number, at], *self._home)
-                self._questions[each["key"]] = name, 0 if seq == math.inf else int(seq)
-                if REFUSE_WRITE.get() and not self._scope.run.replay.has_result(name):
-                    self._defaults.check_open(each.get("tool_schemas", {}), each["value"])
+                self._add_to_history(each, name_of("graph.run", number))
+                if REFUSE_WRITE.get() and not self._scope.run.replay.has_result(
+                    name_of("graph.interrupt", [number, at])
+                ):
+                    with self._failing_after_history():
+                        self._defaults.check_open(each.get("tool_schemas", {}), each["value"])
             places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
             times.update(places.keys())
             if any(times[place] > _TIMES_ASKED for place in places):
@@ -441,8 +471,11 @@ class _Turn:
                     "once that step is skipped. Call interrupt outside steps, or use agent.ask"
                 )
             in_steps.update(each["task"] for each in asked if each["is_in_step"])
-            ask = partial(self._call, "graph.interrupt")
-            calls = [ask([number, at], partial(self._ask, each), each) for at, each in enumerate(asked)]
+            ask = partial(call, "graph.interrupt", only_asks=True)
+            calls = [
+                ask([number, at], partial(self._ask, each), on_outcome=partial(self._note_answer, each))
+                for at, each in enumerate(asked)
+            ]
             for each, answer in zip(asked, await asyncio.gather(*calls), strict=True):
                 self._defaults.asked.update(each.get("tool_schemas", {}))
                 # The answers after a changed question no longer count.
@@ -451,28 +484,17 @@ class _Turn:
         self._unsaved.withdraw()
         return await self._output(end["checkpoint"])
 
-    async def _call(
-        self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], asked: _Asked | None = None
-    ) -> Any:
-        """Make a later step of the turn. A decision to keep its first step holds for this one too."""
-        scope, notes = self._scope, self._scope.run.replay.notes
-        name_in = partial(first_call_name, label, place)
-        own, stored = name_in(scope.identity, self._loop.id), name_in(*self._home)
-        kept = notes.get(KEPT, key := digest_of(own))
-        if own == stored and kept:  # That decision has been withdrawn.
-            notes.withdraw([kept])
-        elif own != stored and not (kept and kept.value["stored"] == stored):
-            notes.replace(KEPT, key, {"stored": stored, "outer": [each.id for each in scope.chain[1:]]})
-        call = partial(self._loop.call, label, place, body, ONE_ATTEMPT, may_suspend=True)
-        if asked:
-            return await call(only_asks=True, on_outcome=partial(self._note_answer, asked))
-        return await call(context=self._context)
+    def _add_to_history(self, asked: _Asked, step: str) -> None:
+        """An earlier release doesn't say where in its task an interrupt was, so the calls on the way there pass."""
+        inside = asked.get("inside", asked["key"] if asked["is_in_step"] else asked["task"])
+        is_old = any(label.startswith(("tool/", "task/", "effect_key")) for label in asked.get("calls_before", ()))
+        self._answered.add(asked["key"], asked["task"], inside, step, is_old=is_old)
 
     def _note_answer(self, asked: _Asked, answer: object) -> None:
         is_untyped = asked["schema"].keys() <= {YES_AND_NO}
         if is_untyped and isinstance(answer, str) and answer.strip().lower() in ("no", "false"):
             self._scope.run.replay.notes.warn(_NO_AS_TEXT)
-        if answer is False or (_is_approval(asked) and self._is_needed(asked, answer)):
+        if answer is False or (_is_approval(asked) and not _is_yes(asked, answer)):
             self._declined.add(asked["key"].partition(":")[0])
 
     def _warn_of_skipped_cleanup(self) -> None:
@@ -504,6 +526,7 @@ class _Turn:
         of its interrupts once more, and gets the answer only if it still asks the same.
         """
         scope, timed_out = cast("Scope", CURRENT.get()), set[tuple[str, int]]()
+        scope.run.replay.journal.make_spare(scope, 0, math.inf)  # It continues from a checkpoint, and not from its top.
         pause = Call(self._scope.caller(), "", "", scope.inside, key=digest_of([scope.id, self._execution.retries]))
         note = scope.run.replay.notes.get(BEGUN, pause.key)
         failures = Counter[str](note.value["failures"] if note else {})
@@ -539,14 +562,13 @@ class _Turn:
                 self._note_finished,
                 InvokedShapes(scope.run, self._name, self._shape),
                 self._handlers,
+                answered=self._answered,
                 reruns=self._loop.reruns,
                 on_tool=on_tool,
                 recursion=recursion,
                 is_subagent=self._loop.is_subagent,
             )
-            needed = {each["task"]: each for each, answer in reversed(unused.values()) if self._is_needed(each, answer)}
-            for task, each in needed.items():
-                tasks.answers.expect_interrupt(task, each["calls_before"])
+            self._answered.expect(unused)
             try:
                 asked = await self._invoke(value, tasks)
             except Exception as error:
@@ -561,17 +583,9 @@ class _Turn:
                     timed_out.clear()
                 due = []
                 continue
-            changed = [each for each in asked if each["key"] not in unused and each["task"] in needed]
-            await self._check_changed(changed, needed, answers)
-            for each in asked:
-                if each["is_in_step"] and each["key"] in unused:
-                    scope.run.replay.notes.add(BEGUN, digest_of(each["key"]), {})
-                if each["key"] in unused and await self._is_outdated(*unused[each["key"]], tasks):
-                    del unused[each["key"]]
+            await self._check_changed(scope, asked, unused, answers)
             if not (due := [each["key"] for each in asked if each["key"] in unused]):
                 break
-        for id_, (_, raised) in self._raised.items():
-            tasks.check_new_interrupt(id_, raised.value)
         state = await self._state()
         self._check_own(state.metadata or {}, may_be_edited=True)
         self._continuation.note_stop(state)
@@ -579,20 +593,6 @@ class _Turn:
             raise _breakpoint_error()
         await self._revise_text(state, given)
         return {"checkpoint": checkpoint_id_of(state.config), "interrupts": asked}
-
-    async def _is_outdated(self, asked: _Asked, answer: object, tasks: GraphTasks) -> bool:
-        """Hold the run or warn if a task's steps before an interrupt have changed. Return True to ask it again."""
-        name, asked_seq = self._questions[asked["key"]]
-        if not (asked_seq and (task := tasks.interrupted.get(asked["key"].partition(":")[0]))):
-            return False
-        replay = self._scope.run.replay
-        results = replay.replaced_steps.count_results(task.scope)
-        if answer is not False:
-            question = Call(task.scope.caller(), ASK, "", name, key=digest_of(name), asked_seq=asked_seq)
-            return await replay.outdated.is_answer_outdated(question, results)
-        with outside_runs():
-            await replay.outdated.warn_of_other_steps(task.scope, results, asked_seq)
-        return False
 
     def _resume(self, asked: _Asked, answer: object) -> tuple[str, object]:
         """Return the id of an interrupt that has just been raised again, and the value with which it continues."""
@@ -649,27 +649,19 @@ class _Turn:
             await self._revise_text(state, given, is_rejected=is_in_guardrail(failed[1].ns))
 
     async def _check_changed(
-        self, asked: list[_Asked], needed: Mapping[str, _Asked], answers: Mapping[str, list[_Answer]]
+        self, step: Scope, raised: list[_Asked], unused: Mapping[str, _Answer], answers: Mapping[str, list[_Answer]]
     ) -> None:
-        """Refuse new interrupts that would replace a no. Unchanged code can raise them too, so a retry asks them."""
-        is_refused = False
-        for each in asked:
-            old, earlier = needed[each["task"]], answers[each["task"]]
-            if dropped := Counter(old["tools"]) - Counter(each["tools"]):
-                raise lost_answer_error(f"tool/{min(dropped)}")
+        """Hold the run before a new question replaces an answer that wasn't yes. After a yes, it is simply asked."""
+        replay = step.run.replay
+        for new in (each for each in raised if each["key"] not in unused):
             # A new edge changes only the id, with which a key begins.
-            if not any(other["key"].endswith(each["key"].partition(":")[2]) for other, _ in earlier):
-                is_refused |= not self._scope.run.replay.was_retried_after(["replaced", old["key"]])
-        if is_refused:
-            await self._flush()
-            raise Invalid(
-                "a task raises another interrupt than before, so it could ignore an answer that wasn't yes. Deploy "
-                "the earlier code before you retry the run, or it will drop that answer and ask the new question"
-            )
-
-    def _is_needed(self, asked: _Asked, answer: object) -> bool:
-        """A task may continue without a yes, and without an answer that one of its steps has got."""
-        return not (_is_yes(asked, answer) or self._scope.run.replay.notes.get(BEGUN, digest_of(asked["key"])))
+            earlier = [each["key"].partition(":")[2] for each, _ in answers.get(new["task"], ())]
+            for old, answer in () if new["key"].partition(":")[2] in earlier else unused.values():
+                if old["task"] == new["task"] and not (
+                    _is_yes(old, answer) or replay.has_result(old.get("inside", ""))
+                ):
+                    with self._execution.suspension.calling(step), outside_runs():
+                        await replay.journal.confirm(step, digest_of(["changed", old["key"]]), _CHANGED_INTERRUPT)
 
     async def _invoke(self, value: object, tasks: GraphTasks) -> list[_Asked]:
         self._raised, self._origins, self._tasks = {}, {}, tasks
@@ -701,7 +693,8 @@ class _Turn:
         for id_, (place, raised) in self._raised.items():
             question = interrupts.question_of(self._saver.serde, place, raised, pins_tools=True)
             task, count = self._origins[id_]
-            task = tasks.interrupted[id_].task if id_ in tasks.interrupted else task  # This name outlasts a new edge.
+            part = tasks.interrupted.get(id_)
+            task = part.task if part else task  # This name outlasts a new edge.
             asked.append(
                 _Asked(
                     key=f"{id_}:{count}:{content_digest(raised.value)}",
@@ -712,8 +705,8 @@ class _Turn:
                     schema=interrupts.schema_with_yes_and_no(question),
                     tools=interrupts.tools_in(raised.value),
                     tool_schemas=self._defaults.present(self._ns_of(id_), raised.value),
-                    calls_before=tasks.answers.counts(task),
-                    effects_of=tasks.interrupted[id_].with_effects() if id_ in tasks.interrupted else "",
+                    inside=tasks.interrupted_steps.get(id_, part.scope.inside if part else task),
+                    effects_of=part.with_effects() if part else "",
                 )
             )
         return asked
@@ -919,7 +912,7 @@ def _part_to_retry(error: Exception, tasks: GraphTasks) -> Part | None:
     if id(error) not in tasks.failed:
         return None
     _, part = tasks.failed[id(error)]
-    if not (part.is_call or part.tool_calls or is_outage(error) or isinstance(error, TallystickError)):
+    if not (part.is_call or part.has_called_tool or is_outage(error) or isinstance(error, TallystickError)):
         mark_futile(error)  # It may be a guardrail's refusal, which another attempt could turn into a pass.
     return part
 
