@@ -84,6 +84,7 @@ nav:
       - Durable agents: integrations/durable-loops.md
       - LangGraph:
           - integrations/langgraph.md
+          - integrations/langgraph-turns.md
           - integrations/langgraph-store.md
           - integrations/langgraph-search.md
           - integrations/langgraph-moving.md

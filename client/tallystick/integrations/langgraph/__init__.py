@@ -2,8 +2,8 @@
 
 `saver.py` has the checkpointer, and `store.py` the store, with its parts in `store_*.py`. `copying.py` copies data from
 other savers and stores, and `effects.py` has `once`, whose steps `effect_calls.py` chooses and whose repeats
-`nested_effects.py` notices. `graph_turn.py` has `run_graph`, and `graph_tasks.py` follows its tasks.
-The other modules are the parts of the checkpointer.
+`nested_effects.py` notices. `graph_turn.py` has `run_graph`, `graph_tasks.py` follows its tasks, and
+`graph_journal.py` applies the rule of replay to them. The other modules are the parts of the checkpointer.
 """
 
 from tallystick.integrations._versions import requires

@@ -1,7 +1,7 @@
 """Apply the rule of `runs/journal.py` to the tasks and tools of a graph. Each has a history of its own.
 
 Besides its steps, that history has the tools, subgraphs and `@task` functions that it has started, and its answered
-interrupts. None of them has a result in the run, so a known one proceeds at once, and a new one comes after the history.
+interrupts. None of them has a result in the run, so a known one proceeds at once, and a new one waits for the history.
 A finished task doesn't run again, so nothing requires its calls.
 """
 
@@ -40,7 +40,7 @@ type Wait = Callable[[], Coroutine[Any, Any, None]]
 
 
 class AnsweredInterrupts:
-    """The interrupts of a turn as calls in the history. The results of the turn's steps have them, so they need no notes.
+    """The interrupts of a turn as calls in the history. They need no notes, since the turn's steps return them.
 
     `interrupt` returns unseen once it has its answer. So a task has to raise it again first, and from then on it is no
     longer required.
@@ -139,7 +139,7 @@ class TaskJournal:
         self._on_loop(store)
 
     def leave_out(self, name: str) -> None:
-        """Never require a call that was made beside a subgraph. Its stream lacks the finished tasks when it continues."""
+        """Never require a call that was made beside a subgraph, whose stream will lack the tasks that have finished."""
 
         def store() -> None:
             if (call_id := digest_of(name)) not in self._journal.decisions.drop:

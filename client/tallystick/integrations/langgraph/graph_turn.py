@@ -128,100 +128,15 @@ async def run_graph(
 ) -> Any:
     """Run one turn of a compiled graph in a workflow, and return the graph's output.
 
-    A finished task of the graph isn't repeated after a crash once it is stored. If hundreds of parallel turns finish at
-    once, that can take seconds, so give their model calls a limit on concurrency. LangGraph returns the result of a
-    `@task` before it stores it. If a crash comes between the two and the `@task` then has another result, the run gets
-    a warning. A step has no such gap, so compute the amount of a payment in a step. In a graph with a `cache`, a node
-    may call each `@task` only once, and its arguments aren't compared with those of an earlier attempt.
+    After a failed attempt, a wait or a crash, the turn continues from its checkpoint. A finished task isn't repeated.
+    An unfinished one runs again from its first line, with the same effect key and the stored results of its steps. It
+    has to repeat its steps, tool calls and interrupts before it does anything new, or the run is held.
 
-    Interrupts become questions and suspend the run.
+    Interrupts become questions and suspend the run. The tokens of models go to the run's output.
 
-    The tokens of models go to the run's output. When the graph ends, fails or is interrupted, that text is made to
-    agree with the replies that the turn has added to `messages`. A graph that adds none keeps its streamed text, and
-    replies stay if `before_model` middleware trims or summarizes them. A final answer that comes from a tool, as with
-    `return_direct`, isn't in the output, so `emit` it.
-
-    If a turn is cut off, a reply that `after_model` or `after_agent` middleware has yet to pass is withdrawn, and the
-    next turn removes it from the thread. A reply that is still being streamed is always withdrawn, since the model's
-    node may have been about to check it.
-
-    The next turn adds a result for each tool call that was cut off. The thread doesn't record when a tool begins, so
-    even a call that only waited for a permit is reported as one that may have happened. A finished tool also keeps the
-    fields that its `Command` has set. If LangGraph discards what any other task has written beside an unfinished one,
-    or in an unfinished subgraph that is a node, the next turn gets a warning. The deferred nodes and half-filled joins
-    of an unfinished turn are dropped.
-
-    After a failed attempt, a wait or a crash, a turn continues from its checkpoint. So a tuple in the state becomes a
-    list, a `Counter` becomes a dict, a `datetime` keeps only the offset of its time zone, and all fields of a model
-    count as set. The result comes from the checkpoint too. A field with `UntrackedValue` is then empty, so pass such
-    values in `context`. A task fails if it returns a model or dataclass that would be loaded with other values. An
-    exception comes back as its text, an excluded field or a private attribute as its default, and a `deque` without its
-    `maxlen`, so the run warns of these. What a node changes in place is stored only once the tasks beside it have
-    finished too, so return such changes instead.
-
-    The `recursion_limit` counts from the turn's input, its last answer or the run's last retry. In a subgraph, and for
-    `RemainingSteps`, a wait, a failed attempt or a crash also begins a new count.
-
-    A replay raises the caught error of a tool again, with three exceptions in which the tool runs again: it has called
-    `interrupt`, it has invoked a graph or another tool, or `handle_tool_error` has turned its error into a result. Do
-    the work of such a tool in a step. The timeout of `asyncio.wait_for` around a subgraph isn't stored either.
-
-    An `error_handler` gets the same error in each replay. If it raises that error, or another one `from` it, the next
-    attempt repeats its node. After any other error, the next attempt repeats only the handler. If a handler leads back
-    to its node with `goto`, the node's effects get new keys and the run warns. A node's own `timeout` includes its
-    waits for permits, unlike the `timeout_s` of `model_calls` and `tool_calls`.
-
-    After a cancel, a plain `def` node or tool gets `Cancelled` at its next call of a model, a tool or a step.
-
-    Compile a subgraph without a checkpointer argument, and invoke it without a `thread_id`. With its own `thread_id`,
-    it fails before it takes an effect key or waits. With `checkpointer=False`, all its nodes run again when the
-    turn continues, so an effect outside a step gives a warning, and an `interrupt` fails. With `checkpointer=True`,
-    only one of several parallel tasks may call it. The subagents in the tools of one agent share such a memory.
-
-    A tool call's effect key follows from its id. If it has none, or the model has given that id to several calls, the
-    key follows from its arguments. If a task runs again and would replace such a call with one that has other
-    arguments, a strict run fails before the new key is used. A call with its own id keeps its key, and other arguments
-    give the run a warning. So does a task that now ends without a tool call that its earlier attempt has begun, even
-    if a cache answers that call or it had only waited for a permit. The first 100 calls of each task are compared.
-    `CurrentRun.effect_key` describes a similar warning for a skipped effect.
-
-    If you catch the graph's error and call `run_graph` again with the same input, the new turn has new effect keys. So
-    in a strict run, a task or tool that had taken a key in the failed turn raises `Invalid`. Other runs get a warning.
-
-    If a stream ends without a finish reason, the model call fails with a `ConnectionError` and gets another attempt.
-    That is checked for LangChain's classes for Anthropic, DeepSeek, Gemini, Groq, Mistral, OpenAI, OpenRouter and xAI.
-    If a reply ends within the arguments of a tool call, as at the model's token limit, the model call fails with a
-    `ValueError`. It gets another attempt only if `retry_on` in `model_calls` says so.
-
-    A deploy may add `after_model` middleware when a turn's tool calls are already past that point. If
-    `HumanInTheLoopMiddleware` would now ask about one of them, a strict run is held. Any other run fails, and a retry
-    makes the call without an approval. To find that out, a continued turn may call the middleware's `when` and
-    `description` functions again.
-    Other added middleware gives the run a warning, and so does a node that you add directly before the one at which a
-    turn continues. In a subagent that a tool invokes, an added approval gives only that warning. `wrap_tool_call` and
-    `interrupt_mode="per_call"` cover every unfinished call.
-
-    Give each graph a name, as in `compile(name="review")`. A strict run is held if a graph would get the turn of one
-    with another name. Two unnamed graphs count as different only if they share no node or none of their tools, or if
-    the code now waits before it runs the graph. Their models and system prompts can't be compared.
-
-    If you edit the thread with `update_state` while a turn waits at an interrupt, the node runs again once its question
-    is answered, and the person is asked about the new state. If the node no longer interrupts, the answer has no effect
-    and the run gets a warning. An edit that moves the thread past that node, as `as_node` can, fails the turn.
-
-    A turn fails if a deploy has removed or moved a node at which it continues. To notice that in a subgraph which your
-    code invokes, `run_graph` wraps the methods `stream` and `astream` of all graphs in the process.
-
-    If a node's step returns another result after a deploy, and the node then raises the same interrupt, the stored
-    answer counts and the run gets a warning. A strict run is held instead, unless that answer is a no. With `repeat`,
-    the person is then asked again.
-
-    If a tool's default changes while its approval is open, the call still gets the earlier value. That takes an `edit`
-    decision, which the model sees too. If `allowed_decisions` lacks `edit`, or the default changes after the
-    middleware's node has finished, the call gets the new value. Either way, the run gets a warning. It fails if the
-    tool no longer takes an argument of the open approval, and gets a warning if a value no longer fits its parameter.
-    `tallystick run check` reports both. A nested object that could be any of several classes in a union always gets
-    the new default. Nothing is checked for tools that middleware adds at runtime, or in a subagent that a tool invokes.
+    Give each graph a name, as in `compile(name="review")`, since a run is held if its turn would go to another graph.
+    Compile a subgraph without a checkpointer argument, and invoke it without a `thread_id`. The manual's page
+    "LangGraph: failures and deploys" has the details.
 
     Example:
         @tallystick.workflow
@@ -234,19 +149,14 @@ async def run_graph(
         graph: It has no checkpointer, or a `TallystickSaver`.
         input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name if the graph has
             `messages` or a checkpointer. Any other graph gets a new thread below that name for each call, and so does
-            the subagent of another framework. A run warns if it continues the default thread of an earlier run, and is
-            scheduled or has a key. The worker logs it if a run makes a further turn without having received anything.
+            the subagent of another framework.
         key: Identifies the turn, so that a deploy may reword its input. Calls in several tasks each need one. With a
             key, the default `thread_id` is `AGENT/KEY` in place of the agent's name.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
             Without `retry_on`, that other code gets another attempt only after a transient error, so that the refusal
             of a guardrail stands.
-            The `limit` and a budget count only the calls of LangChain's chat models and LLMs. A node that computes
-            embeddings or calls a provider's SDK has to do so in a step with the same limit, and report its usage there.
-            A stream holds its permit until it ends. If that keeps out a call which its reader makes, the call fails
-            with `Conflict` after three seconds.
-        tool_calls: A step's options for tools, which get one attempt by default. A subagent's failed model call
-            gets only the attempts in `model_calls`, and doesn't make the tool around it run again.
+            The `limit` and a budget count only the calls of LangChain's chat models and LLMs.
+        tool_calls: A step's options for tools, which get one attempt by default.
         price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars
             for a call from the model's name and those two counts.
         allowed_types: Your own classes in the state, if the graph has no checkpointer. See `TallystickSaver`.
@@ -254,8 +164,8 @@ async def run_graph(
     Raises:
         Conflict: Another turn has continued the thread since this one began, an edit has skipped its interrupt, or a
             deleted agent has left it.
-        Invalid: The caller is no async workflow, the graph has breakpoints or another kind of checkpointer, or the
-            default thread is that of another agent.
+        Invalid: The caller is no async workflow, the graph has breakpoints or another kind of checkpointer, the
+            default thread is that of another agent, or a deploy has removed or moved the node at which the turn is.
         NotFound: A replay needs the turn's last checkpoint, which has been removed.
         QuotaExceeded: A node, a tool or all models together have used their ten reports since the budget ran out.
     """
