@@ -139,7 +139,8 @@ class Journal:
         reopened = {name: seq for note, name, seq in failures if notes.get(note.kind, note.key) is not note}
         retried_since = min((seq for seq in reopened.values() if seq >= THIS_EXECUTION), default=math.inf)
         may_be_retried = bool(scope.inside or self._replay.retries or not scope.run.workflow)
-        for each in (each for scope_id in ids for each in self._history.in_scope(scope_id)):
+        placed = (each for scope_id in ids for each in self._history.in_scope(scope_id))
+        for each in itertools.chain(placed, self._unplaced_in(scope)):
             if each.id in self.decisions.drop or each.label == LIMIT:
                 continue
             has_failed = self._is_reopened(each, has_failed=each.name in reopened)
@@ -153,6 +154,14 @@ class Journal:
         cursor.required.sort(key=lambda each: -each.seq)
         self.advance(scope)
         return cursor
+
+    def _unplaced_in(self, scope: Scope) -> list[StoredCall]:
+        """Return the calls of an unknown scope that an earlier attempt at a step may have made."""
+        if not (scope.inside and (own := self._history.find(scope.inside)) and own.step):
+            return []
+        since_seq = own.seq if own.step.attempt == 1 else 0  # Only the begin of the last attempt is known.
+        left = (each for each in self._history.in_scope("") if each.id not in scope.chain[0].asked)
+        return [each for each in left if each.is_unplaced and each.seq > since_seq]
 
     def _is_reopened(self, call: StoredCall, *, has_failed: bool) -> bool:
         """Return whether a retry has withdrawn a call's error. A question is still open after its timeout."""
