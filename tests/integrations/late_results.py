@@ -22,7 +22,7 @@ async def check_late_result(endpoints, namespace, turn, conversation):
         assert may_end.wait(WITHIN_S)
         return "paid"
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def paying(agent):
         try:
             await turn(agent, pay)
@@ -66,7 +66,7 @@ async def check_result_after_deadline(endpoints, namespace, turn, *, then_waits)
     async def race(agent):
         winners.append((await agent.first(turn=turn(agent, pay), stop=stop()))[0])
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def impatient(agent, then_waits):
         await race(agent)
         if then_waits:
@@ -115,7 +115,7 @@ async def check_effect_after_deadline(folder, turn, *, has_effect):
         await agent.first(turn=turn(agent, pay), stop=stop())
         events.append("cut")
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def releasing(agent):
         await race(agent)
         await release()
@@ -161,7 +161,7 @@ async def check_result_beside_error(folder, monkeypatch, turn, *, is_caught):
             turns.append(agent.name)
             may_end.set()
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def order(agent, is_caught):
         try:
             return await try_turn(agent)

@@ -10,7 +10,7 @@ from tests.integrations.loop_checks import PROGRAM
 from tests.simulated.workflows.harness import has_status
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def lead(agent):
     return await PROGRAM["body"](agent)
 

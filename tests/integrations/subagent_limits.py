@@ -14,7 +14,7 @@ ONE = tallystick.Limit("tools", concurrency=1)
 _PROGRAM = {}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def delegating(agent):
     await _PROGRAM["body"]()
     await agent.sleep(5)

@@ -3,13 +3,14 @@
 import asyncio
 import itertools
 import time
+from contextlib import nullcontext
 
 import pytest
 
 import tallystick
 from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
-from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed, take_time
+from tests.integrations.loop_checks import PROGRAM, execute, held, pay_in_step, replayed, take_time
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
 
@@ -69,7 +70,7 @@ async def check_hold_for_shop(client, workflow, kind):
     async with client.worker(workflow):
         run = await client.agent("ann").start(workflow)
         if is_lost:
-            assert "had changed in it" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "lost_change"
             assert not world.bank
             await run.resolve("repeat")
         await run.result(timeout_s=600)
@@ -87,7 +88,7 @@ class Account:
 KINDS_OF_BINDINGS = ["closure", "method", "captured object", "nested object", "dict", "counter"]
 
 
-def check_warning_for_other_item(kind, call):
+def check_hold_for_other_item(kind, call):
     """`call(agent, tool)` makes a turn without a key. Each execution binds the tool to another number."""
     numbers = itertools.count()
 
@@ -103,38 +104,8 @@ def check_warning_for_other_item(kind, call):
 
         return {"closure": of_number, "captured object": of_account}.get(kind, account.refund)
 
-    execute(lambda agent: call(agent, refunding(next(numbers))))
-    assert ["objects or closures" in each for each in PROGRAM["warnings"]] == [True] * (kind != "counter")
-
-
-class Desk:
-    def __init__(self, customer):
-        self._customer = {"name": customer}
-
-    async def refund(self) -> None:
-        world.bank[len(world.bank)] = self._customer["name"]
-
-
-def check_hold_for_hidden_items(call, customers):
-    """`call(agent, tool)` makes a turn without a key. Only a private attribute of the tool names its customer."""
-
-    async def body(agent):
-        for each in customers:
-            await call(agent, Desk(each).refund)
-
-    async def scenario(_cluster, client):
-        async with client.worker(replayed):
-            run = await client.agent("ann").start(replayed)
-            if len({*customers}) > 1:
-                assert "Give each turn a key" in (await is_held(run)).detail
-                assert [*world.bank.values()] == customers[:1]
-                await run.resolve("repeat")
-            await run.result(timeout_s=600)
-        assert not (await run.info()).warnings
-
-    PROGRAM["body"] = body
-    simulate(scenario)
-    assert [*world.bank.values()] == customers
+    with nullcontext() if kind == "counter" else held("changed_arguments"):
+        execute(lambda agent: call(agent, refunding(next(numbers))))
 
 
 class ToolWarnings:
@@ -183,7 +154,7 @@ class ToolWarnings:
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("ending", ["repeat", "cancel"])
     @pytest.mark.parametrize("is_tool", [True, False])
-    def test_a_strict_run_is_held_before_it_acts_on_a_context_without_such_a_change(self, is_tool, ending):
+    def test_a_run_is_held_before_it_acts_on_a_context_without_such_a_change(self, is_tool, ending):
         async def scenario(_cluster, client):
             async with client.worker(replayed):
                 run = await client.agent("ann").start(replayed)
@@ -221,7 +192,7 @@ class ToolWarnings:
 
     @pytest.mark.long(keep=2)
     @pytest.mark.parametrize("kind", KINDS_OF_SHOPS)
-    def test_a_strict_run_is_held_if_a_tool_has_changed_its_own_data(self, kind):
+    def test_a_run_is_held_if_a_tool_has_changed_its_own_data(self, kind):
         async def body(agent):
             add = adding(kind, shared)
             await self.call(add)
@@ -237,12 +208,7 @@ class ToolWarnings:
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
     def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(self, kind):
-        check_warning_for_other_item(kind, lambda _agent, refund: self.call(refund))
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("customers", [["ann", "bob", "cy"], ["ann", "ann"]])
-    def test_a_strict_run_is_held_if_only_the_tools_distinguish_its_turns(self, customers):
-        check_hold_for_hidden_items(lambda _agent, refund: self.call(refund), customers)
+        check_hold_for_other_item(kind, lambda _agent, refund: self.call(refund))
 
     def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
         execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))

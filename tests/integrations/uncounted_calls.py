@@ -16,7 +16,7 @@ BUDGET = {"dollars": 100}
 _PROGRAM = {}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def with_subagent(agent):
     await _PROGRAM["body"]()
     await agent.sleep(5)

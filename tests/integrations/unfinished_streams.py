@@ -14,7 +14,7 @@ def check_stream_is_repeated(folder, make_turn, short=("short", "short with usag
     async def main(url):
         turn = make_turn(url)
 
-        @tallystick.workflow(strict=True)
+        @tallystick.workflow
         async def ask(agent, prompt):
             return await turn(agent, prompt)
 
@@ -36,7 +36,7 @@ def check_turn_is_saved(folder, make_turn, fault):
     async def main(url):
         turn = make_turn(url, pay)
 
-        @tallystick.workflow(strict=True)
+        @tallystick.workflow
         async def ask(agent, prompt):
             return await turn(agent, prompt)
 

@@ -375,7 +375,9 @@ class Journal:
         if not waiters or scope.order.is_busy or any(each.released.done() for each in waiters):
             return math.inf
         calls = [each.call for each in waiters if each.call] + [*self._resting.intersection(scope.calling)]
-        if max(len(scope.calling), control.open_calls(scope) if control else 0) > len(calls):
+        # Beside spare calls, a wait may have begun. It must not put off the hold, or a deadline would pass meanwhile.
+        waits = sum(each.is_admitted and each.label in EVENT_WAITS and not each.has_outcome for each in scope.calling)
+        if max(len(scope.calling), control.open_calls(scope) if control else 0) > len(calls) + waits:
             return rest.BUSY_S
         cuts_s: list[float] = [cut.value["after_s"] for each in calls if (cut := self._cut_of(each.name))]
         # An earlier release didn't store its cuts.

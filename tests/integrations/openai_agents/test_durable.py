@@ -91,7 +91,7 @@ async def answer(agent, text="go", **options):
     return (await run_agent(agent, text, **options)).final_output
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def turn(agent, text):
     session = TallystickSessions(agent.client).session(agent.name)
     return (await run_agent_streamed(bot(), text, session=session)).final_output
@@ -265,9 +265,9 @@ def test_a_lower_limit_holds_the_run_before_a_fallback_repeats_a_finished_turn()
     async def deploy_and_roll_back(_cluster, client):
         async with client.worker(replayed):
             run = await client.agent("ann").start(replayed)
-            assert "no longer ends as it did" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "new_error"
             assert await run.result() == "done: twice"
-        assert ["no longer ends as it did" in each for each in (await run.info()).warnings] == [True]
+        assert not (await run.info()).warnings
 
     PROGRAM["body"] = body
     with patch("tallystick.workflows.hold.HOLD_S", 100):
@@ -964,18 +964,18 @@ def test_a_check_does_not_warn_of_a_turn_that_only_its_own_replay_has_stopped(ca
         await changed_during_approval(client, tools=bot().tools[:1])
         warn_once.cache_clear()
         caplog.clear()
-        assert "has asked for approval to call the tool 'refund'" in (await client.check_runs(replayed))[0].problem
+        assert (await client.check_runs(replayed))[0].divergence.stored_call == "approval/refund"
         assert "stopped after" not in caplog.text
 
     scenario.simulate(check)
 
 
-def test_the_cancelled_run_of_a_renamed_agent_offers_nothing_to_keep():
+def test_the_cancelled_run_of_a_renamed_agent_ends_after_one_decision():
     async def cancel(_cluster, client):
         run = await changed_during_approval(client, name="renamed")
         await run.cancel()
         async with client.worker(replayed):
-            assert "keep" not in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "missing_call"
             await run.resolve("repeat")
             await has_status(run, "cancelled")
         assert [each async for each in client.questions(holds=True)] == []

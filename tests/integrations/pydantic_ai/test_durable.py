@@ -93,7 +93,7 @@ async def answer(agent, text="buy"):
     return (await agent.run(text)).output
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def turn(agent, text):
     store = TallystickConversationStore(agent.client)
     async with store.turn(agent.name) as conversation:

@@ -78,7 +78,7 @@ async def test_a_late_result_leaves_the_call_to_the_next_attempt_of_a_step(tmp_p
         except ConnectionError:
             raise RuntimeError("Try again.") from None
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def order(_agent):
         return await delegate()
 

@@ -8,8 +8,8 @@ from pydantic_ai.models.function import FunctionModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
-from tests.integrations.changed_checks import CHANGED, ChangedChecks, after_kill_in_tool
-from tests.integrations.deploys import is_held
+from tests.integrations.changed_checks import ChangedChecks, after_kill_in_tool
+from tests.integrations.deploys import repeat_until_it_goes_on
 from tests.integrations.durable_scenario import SCRIPTS, pay, refund, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.pydantic_ai import test_durable
@@ -125,8 +125,7 @@ class TestValidators(ChangedChecks):
                 if is_retried:
                     await has_status(run, "failed")
                     await run.retry()
-                assert CHANGED in (await is_held(run)).detail
-                await run.resolve("repeat")
+                assert await repeat_until_it_goes_on(run)
                 result = await run.result(timeout_s=60)
             assert not any("agent/bot" in each for each in (await run.info()).warnings)
             return result, await shown_output(run)

@@ -8,6 +8,7 @@ import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.current import CURRENT
+from tallystick.runs.rest import BUSY_S
 from tallystick.workflows.execution import execution_of
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.simulated.workflows.held_runs import hold_of
@@ -83,7 +84,7 @@ async def test_a_run_is_not_suspended_while_the_end_of_a_task_is_on_its_way(clus
 
 @pytest.mark.parametrize(("concurrency", "is_safe"), [(1, False), (2, True)])
 @simulated()
-async def test_a_check_reports_a_turn_that_a_deploy_puts_behind_a_full_limit(cluster, client, concurrency, is_safe):
+async def test_a_run_is_held_if_a_deploy_puts_a_stored_turn_behind_a_full_limit(cluster, client, concurrency, is_safe):
     tickets[:] = [1]
 
     @tallystick.workflow(name="reordered-turns")
@@ -102,10 +103,10 @@ async def test_a_check_reports_a_turn_that_a_deploy_puts_behind_a_full_limit(clu
         tickets.append(2)
         assert (await client.check_runs(job))[0].is_safe
         tickets.reverse()
-        assert (await client.check_runs(job))[0].is_safe == is_safe
         for ticket in tickets:
             await client.agent("ann").send(ticket)
         if not is_safe:
+            await cluster.sleep(BUSY_S)  # Another run might have the permit that the stored turn waits for.
             assert (await hold_of(run)).divergence.code == "changed_arguments"
             await run.resolve("repeat")
         await run.result(timeout_s=60)
