@@ -9,12 +9,11 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 import tallystick
-from tallystick.integrations.langgraph import run_graph
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
-from tests.integrations.langgraph.test_run_graph import Model, answer_next, chat, deploy, deployed
+from tests.integrations.langgraph.test_run_graph import Model, answer_next, charge, chat, deploy
 from tests.integrations.langgraph.test_run_graph_deploys import pay
 from tests.simulated.workflows.harness import has_status, killed_afterwards
-from tests.simulated.workflows.test_deploys import is_held
 
 agents, middleware = map(pytest.importorskip, ["langchain.agents", "langchain.agents.middleware"])
 pytestmark = pytest.mark.slow
@@ -44,12 +43,7 @@ async def hog(agent):
         await agent.receive()
 
 
-@tallystick.workflow
-async def lenient_chat(agent, text):
-    await run_graph(agent, deployed.graph, {"messages": [("user", text)]}, **deployed.options)
-
-
-def after_deploy(old, new, then, *, is_nested=False, answers=(), workflow=chat):
+def after_deploy(old, new, then, *, is_nested=False, answers=()):
     """Change the middleware while `pay` waits for a permit. `then` gets the client, the run and its check."""
 
     def deploy_with(hooks):
@@ -60,50 +54,30 @@ def after_deploy(old, new, then, *, is_nested=False, answers=(), workflow=chat):
 
     async def scenario(_cluster, client):
         deploy_with(old)
-        async with client.worker(workflow, hog):
+        async with client.worker(chat, hog):
             await has_status(await client.agent("bob").start(hog), "waiting")
-            run = await client.agent("ann").start(workflow, "Pay.")
+            run = await client.agent("ann").start(chat, "Pay.")
             for each in answers:
                 await answer_next(client, run, each)
             with pytest.raises(TimeoutError):
                 await run.result(timeout_s=15)
             assert "permit" in (await run.info()).detail
         deploy_with(new)
-        (check,) = [each for each in await client.check_runs(workflow, hog) if each.id == run.id]
-        async with client.worker(workflow, hog):
+        (check,) = [each for each in await client.check_runs(chat, hog) if each.id == run.id]
+        async with client.worker(chat, hog):
             await client.agent("bob").send("Stop.")
             await then(client, run, check)
 
     simulate(scenario)
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize(("is_nested", "is_retried"), [(False, False), (True, True)])
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize(("is_nested", "is_cancelled"), [(False, False), (True, True)])
 @pytest.mark.parametrize("old", [[], [Guard(), asking("mail")]])
-def test_a_call_does_not_skip_an_added_approval_unless_its_run_is_retried(old, is_nested, is_retried):
+def test_a_run_is_held_before_it_skips_an_added_approval(old, is_nested, is_cancelled):
     async def then(client, run, check):
-        with pytest.raises(tallystick.Invalid, match="needed for tool/pay"):
-            await run.result(timeout_s=60)
-        assert "needed for tool/pay" in check.problem
-        assert not world.bank
-        if is_retried:
-            await run.retry()
-        else:
-            await answer_next(client, run := await client.agent("ann").start(lenient_chat, "Pay."), answer=True)
-        await run.result(timeout_s=60)
-        assert ["without the approval" in each for each in (await run.info()).warnings] == [True] * is_retried
-
-    after_deploy(old, [*old[:1], asking("mail", "pay")], then, is_nested=is_nested, workflow=lenient_chat)
-    assert len(world.bank) == 1
-
-
-@pytest.mark.parametrize("is_cancelled", [False, True])
-def test_a_strict_run_is_held_before_it_skips_an_added_approval(is_cancelled):
-    async def then(client, run, check):
-        assert "needed for tool/pay" in (await is_held(run)).detail
-        assert "needed for tool/pay" in check.problem
-        with pytest.raises(tallystick.Conflict):
-            await run.retry()
+        assert (await is_held(run)).divergence == check.divergence
+        assert (check.divergence.code, check.divergence.new_call) == ("added_approval", "tool/pay")
         assert not world.bank
         if is_cancelled:
             await run.cancel()
@@ -114,7 +88,7 @@ def test_a_strict_run_is_held_before_it_skips_an_added_approval(is_cancelled):
         await run.result(timeout_s=60)
         assert (await run.info()).warnings == ()
 
-    after_deploy([], [asking("pay")], then)
+    after_deploy(old, [*old[:1], asking("mail", "pay")], then, is_nested=is_nested)
     assert len(world.bank) == 1
 
 
@@ -130,19 +104,23 @@ def test_a_strict_run_is_held_before_it_skips_an_added_approval(is_cancelled):
 def test_a_call_continues_if_it_has_its_approval_or_needs_none(old, new, answers, is_nested):
     async def then(_client, run, check):
         await run.result(timeout_s=60)
-        assert (check.is_unchanged, check.unchecked, (await run.info()).warnings) == (True, (), ())
+        assert (check.is_unchanged, (await run.info()).warnings) == (True, ())
 
     after_deploy(old, new, then, answers=answers, is_nested=is_nested)
     assert len(world.bank) == 1
 
 
-def test_an_added_approval_for_each_call_is_asked():
+def test_an_added_approval_for_each_call_is_asked_once_the_run_may_continue():
     if "interrupt_mode" not in inspect.signature(middleware.HumanInTheLoopMiddleware).parameters:
         pytest.skip("this version of LangChain has only one mode")
 
     async def then(client, run, check):
         assert check.is_safe
+        assert (await is_held(run)).divergence.new_call == "interrupt"  # The call had begun to wait for its permit.
+        await run.resolve("repeat")
         await answer_next(client, run, {"type": "reject"})
+        assert (await is_held(run)).divergence.stored_call == "tool/pay"
+        await run.resolve("repeat", hold=(await run.info()).hold)
         await run.result(timeout_s=60)
 
     after_deploy([], [asking("pay", interrupt_mode="per_call")], then)
@@ -161,7 +139,7 @@ def test_a_call_that_skips_other_added_middleware_gives_the_run_a_warning():
 
 
 @pytest.mark.parametrize("how", ["middleware", "interrupt", "ask"])
-def test_a_run_warns_if_an_added_approval_comes_after_the_effect(how):
+def test_a_run_is_held_if_an_added_approval_comes_after_the_effect(how):
     if (
         how == "middleware"
         and "interrupt_mode" not in inspect.signature(middleware.HumanInTheLoopMiddleware).parameters
@@ -173,7 +151,7 @@ def test_a_run_warns_if_an_added_approval_comes_after_the_effect(how):
         run = tallystick.current_run()
         if world.bank and not (interrupt("Pay?") if how == "interrupt" else await run.agent.ask("Pay?")):
             return
-        world.bank[run.effect_key] = 1
+        await charge(1)
         await asyncio.sleep(1000)
 
     async def scenario(cluster, client):
@@ -185,9 +163,8 @@ def test_a_run_warns_if_an_added_approval_comes_after_the_effect(how):
         hooks = [asking("pay", interrupt_mode="per_call")] if how == "middleware" else []
         deploy(agents.create_agent(Paying(), [pay], middleware=hooks))
         async with client.worker(chat):
-            await answer_next(client, run, answer=False)
-            await run.result(timeout_s=60)
-        assert ["A no can't undo that effect" in each for each in (await run.info()).warnings] == [True]
+            assert (await is_held(run)).divergence.code == "new_call"
+            assert not [each async for each in client.questions()]
 
     simulate(scenario)
 

@@ -20,7 +20,7 @@ def message(**fields):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", [{"role": "user"}, {"type": "human"}])
-def test_the_id_of_a_dict_does_not_hold_a_strict_run(role):
+def test_the_id_of_a_dict_does_not_hold_a_run(role):
     graph = StateGraph(MessagesState).add_node("idle", idle).add_edge(START, "idle").compile()
     first, replayed = results_of(lambda agent: run_graph(agent, graph, {"messages": [message(**role)]}))
     assert first == replayed

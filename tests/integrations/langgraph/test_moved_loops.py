@@ -1,18 +1,16 @@
 """A loop that gets another key, or moves into a step, doesn't pay again unnoticed."""
 
-import asyncio
-
 import pytest
 
 import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.integrations.langgraph import run_graph
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_run_graph import charge
 from tests.integrations.langgraph.test_run_graph_deploys import path, pay
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 code = []
@@ -33,11 +31,11 @@ async def turn_in_step(kind, key):
 
 @pytest.mark.long(keep=2)
 @pytest.mark.parametrize("kind", ["graph", "bot"])
-@pytest.mark.parametrize(("new", "key", "strict"), [(turn, "b", True), (turn_in_step, None, True), (turn, "b", False)])
-def test_a_moved_loop_is_reported_and_then_held_or_warned_about(kind, new, key, strict, caplog):
+@pytest.mark.parametrize(("new", "key"), [(turn, "b"), (turn_in_step, None)])
+def test_a_moved_loop_is_reported_and_then_held(kind, new, key):
     code[:] = turn, None
 
-    @tallystick.workflow(name="moved-loop", strict=strict)
+    @tallystick.workflow(name="moved-loop")
     async def job(agent, kind):
         await code[0](kind, code[1])
         await agent.receive()
@@ -47,14 +45,13 @@ def test_a_moved_loop_is_reported_and_then_held_or_warned_about(kind, new, key, 
             await has_status(run := await client.agent("ann").start(job, kind), "waiting")
             assert (await client.check_runs(job))[0].is_unchanged
             code[:] = new, key
-            assert (await client.check_runs(job))[0].may_repeat
+            (check,) = await client.check_runs(job)
             await client.agent("ann").send(1)
-            if strict:
-                await is_held(run)
-                await run.resolve("keep")
+            assert (await is_held(run)).divergence == check.divergence
+            code[:] = turn, None
+            await run.retry()
             await run.result()
-        assert len(world.bank) == (1 if strict else 2)
-        assert ("with another key" if key else "at another place") in caplog.text
+        assert len(world.bank) == 1
 
     simulate(scenario)
 
@@ -67,14 +64,10 @@ async def reviewed(key):
     return await run_graph(tallystick.current_run().agent, graph, {"log": []}, key=key)
 
 
-reviewed_in_step = tallystick.step(attempts=1)(reviewed)
-
-
-@pytest.mark.parametrize(("new", "key"), [(reviewed, "b"), (reviewed_in_step, None)])
-def test_a_kept_graph_continues_its_turn_with_its_answer(new, key):
+def test_a_kept_graph_continues_its_turn_with_its_answer():
     code[:] = reviewed, None
 
-    @tallystick.workflow(name="kept-graph", strict=True)
+    @tallystick.workflow(name="kept-graph")
     async def job(agent):
         state = await code[0](code[1])
         await agent.sleep(60)
@@ -83,7 +76,7 @@ def test_a_kept_graph_continues_its_turn_with_its_answer(new, key):
     async def scenario(_cluster, client):
         async with client.worker(job):
             await has_status(run := await client.agent("ann").start(job), "waiting")
-            code[:] = new, key
+            code[:] = reviewed, "b"
             await client.answer((await anext(client.questions())).id, "red")
             await is_held(run)
             await run.resolve("keep")
@@ -94,66 +87,12 @@ def test_a_kept_graph_continues_its_turn_with_its_answer(new, key):
     simulate(scenario)
 
 
-ONE = tallystick.Limit("one-ticket", concurrency=1)
-
-
-@tallystick.workflow(strict=True)
-async def tickets(agent, kind, given_as):
-    async def handle(key, ticket):
-        prompt, context = (ticket, None) if given_as == "prompt" else ("Go", {"ticket": ticket})
-
-        async def deposit(_state=None):
-            world.bank[len(world.bank)] = ticket
-            return {"log": [ticket]}
-
-        async with agent.limit(ONE):
-            if kind == "graph":
-                graph = path("deposit", deposit=deposit)
-                state = await run_graph(agent, graph, {"log": [prompt]}, context=context, key=key)
-            else:
-                with open_loop("bot", key, prompt=prompt, context=context) as loop:
-                    state = await loop.call("tool/pay", [1, 0], deposit, ONE_ATTEMPT, is_tool=True)
-                    loop.unsaved.withdraw()
-            await agent.sleep(60)
-        return state["log"][-1]
-
-    return await asyncio.gather(*(handle(*each) for each in code))
-
-
-@pytest.mark.long(keep=2)
-@pytest.mark.parametrize("kind", ["graph", "bot"])
-@pytest.mark.parametrize("given_as", ["prompt", "context"])
-@pytest.mark.parametrize("decision", ["repeat", "keep"])
-def test_a_turn_cannot_keep_the_call_of_a_different_turn(kind, given_as, decision, monkeypatch):
-    monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 10)
-    code[:] = ("a", 1), ("b", 2)
-
-    async def scenario(_cluster, client):
-        async with client.worker(tickets):
-            await has_status(run := await client.agent("ann").start(tickets, kind, given_as), "waiting")
-            code.reverse()
-            detail = (await is_held(run)).detail
-            with pytest.raises(tallystick.Invalid, match="no stored call fits"):
-                await run.resolve("keep")
-            assert "another key and another input" in detail
-            if decision == "keep":  # Now only a key has changed.
-                code[:] = ("c", 1), ("b", 2)
-                await asyncio.sleep(15)
-                await is_held(run)
-            await run.resolve(decision)
-            assert await run.result(timeout_s=200) == [ticket for _, ticket in code]
-        assert ([*world.bank.values()], (await run.info()).warnings) == ([1, 2], ())
-
-    simulate(scenario)
-
-
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("nodes", [["pay"], ["pay", "review"]])
-@pytest.mark.parametrize("decision", ["keep", "repeat"])
-def test_a_renamed_graph_holds_a_cancelled_run(nodes, decision):
+def test_a_renamed_graph_holds_a_cancelled_run(nodes):
     code[:] = ["old"]
 
-    @tallystick.workflow(name="cancelled-graph", strict=True)
+    @tallystick.workflow(name="cancelled-graph")
     async def job(agent, nodes):
         try:
             await run_graph(agent, path(*nodes).copy({"name": code[0]}), {"log": []})
@@ -167,12 +106,11 @@ def test_a_renamed_graph_holds_a_cancelled_run(nodes, decision):
             code[:] = ["new"]
             before = await client.check_runs(job)
             await run.cancel()
-            assert "the graph 'new'" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "other_graph"
             for each in before + await client.check_runs(job):
-                assert each.problem.startswith("it would be held")
-            await run.resolve(decision)
+                assert each.divergence.code == "other_graph"
+            await run.resolve("keep")
             await has_status(run, "cancelled")
         assert [*world.bank.values()] == [9, 1]
-        assert ["cleanup was skipped" in each for each in (await run.info()).warnings] == [True] * (decision != "keep")
 
     simulate(scenario)

@@ -50,7 +50,7 @@ def only_to_buy(name):
     return lambda state: name if said(state) == "buy" else END
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def turn(agent, text):
     return (await run_graph(agent, PROGRAM["graph"], {"messages": [("user", text)]})).get("cart")
 

@@ -169,8 +169,7 @@ def test_so_it_does_for_a_tool_on_a_thread(tmp_path):
     assert (code, output.count("had begun tool/pay")) == (0, 1)
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_a_verdict_on_an_earlier_reply_is_not_used_silently(is_strict):
+def test_a_verdict_on_an_earlier_reply_is_not_used():
     async def judge(_state):
         if errors:
             raise errors.pop()
@@ -178,7 +177,7 @@ def test_a_verdict_on_an_earlier_reply_is_not_used_silently(is_strict):
     async def checked(_state):
         await graph_of(judge).ainvoke({"messages": [await model.ainvoke("hi")]})
 
-    @tallystick.workflow(name="judged", strict=is_strict)
+    @tallystick.workflow(name="judged")
     async def judged(agent):
         with suppress(tallystick.Invalid):
             return bool(await run_graph(agent, graph_of(checked), HI))
@@ -190,7 +189,7 @@ def test_a_verdict_on_an_earlier_reply_is_not_used_silently(is_strict):
 
     errors, model = [ConnectionError()], FakeListChatModel(responses=["first", "second"])
     has_finished, warnings = simulate(scenario)
-    assert bool(has_finished) is not is_strict
+    assert not has_finished
     assert ["another input than before" in each for each in warnings] == [True]
 
 

@@ -46,7 +46,7 @@ async def test_they_are_refused_however_late_the_second_comes(tmp_path, monkeypa
         await asyncio.to_thread(look_up, order)
         return ask(order)
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def refund_both(agent, is_blocking):
         node = ToolNode([tool("refund", description="Refund an order.")(refund if is_blocking else refund_async)])
         calls = [{"name": "refund", "args": {"order": each}, "id": str(each)} for each in (2, 1)]

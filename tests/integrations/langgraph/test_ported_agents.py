@@ -8,6 +8,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tallystick.testing import SimCluster
+from tests.integrations.deploys import is_held
 from tests.simulated.workflows.harness import has_status
 
 pydantic_ai = pytest.importorskip("pydantic_ai")
@@ -42,8 +43,8 @@ async def pay_with(framework, paid, *, asks=True):
         await run_graph(tallystick.current_run().agent, graph, {"messages": []})
 
 
-def with_waiting_run(body, check, *, strict=True):
-    @tallystick.workflow(name="turn", strict=strict)
+def with_waiting_run(body, check):
+    @tallystick.workflow(name="turn")
     async def turn(_agent):
         await body()
 
@@ -64,7 +65,7 @@ async def answer(client, value):
 
 
 @pytest.mark.parametrize("is_subagent", [False, True])
-@pytest.mark.parametrize("outcome", ["rollback", "repeat", "warning"])
+@pytest.mark.parametrize("outcome", ["rollback", "repeat"])
 def test_a_ported_agent_does_not_pay_again_unnoticed(old, new, is_subagent, outcome):
     paid, deployed = [], old
 
@@ -77,19 +78,17 @@ def test_a_ported_agent_does_not_pay_again_unnoticed(old, new, is_subagent, outc
         nonlocal deployed
         deployed = new
         await answer(client, value=True)
-        if outcome != "warning":
-            await asyncio.sleep(50)
-            assert "it is held" in (await run.info()).detail
-            assert paid == [old]
+        assert ((await is_held(run)).divergence.code, paid) == ("new_call", [old])
         if outcome == "rollback":
             deployed = old
-        elif outcome == "repeat":
-            await answer(client, "repeat")
+            await run.retry()
+        while outcome == "repeat" and (info := await run.info()).is_held:
+            await run.resolve("repeat", hold=info.hold)
+            await asyncio.sleep(30)
         await run.result()
         assert paid == ([old] if outcome == "rollback" else [old, new])
-        assert ("another framework" in str((await run.info()).warnings)) == (outcome == "warning")
 
-    with_waiting_run(body, check, strict=outcome != "warning")
+    with_waiting_run(body, check)
 
 
 @pytest.mark.parametrize("shape", ["sequence", "parallel", "race"])
@@ -116,7 +115,6 @@ def test_an_unchanged_program_with_two_frameworks_gets_no_alarm(old, new, shape)
         await answer(client, value=True)
         await run.result()
         assert paid == [old, new]
-        assert "another framework" not in str((await run.info()).warnings)
 
     with_waiting_run(body, check)
 
@@ -134,16 +132,16 @@ def test_cancelling_the_held_run_does_not_let_it_pay(old, new, is_subagent):
         await asyncio.sleep(50)
         await run.cancel()
         await asyncio.sleep(50)
-        if await run.status() == "waiting":  # It is held again if the cancel may skip a cleanup.
-            await answer(client, "repeat")
+        assert (await run.info()).is_held
+        await run.cancel(force=True)
         await has_status(run, "cancelled")
         assert paid == [old]
 
     with_waiting_run((lambda: call_as_tool("lead", work)) if is_subagent else work, check)
 
 
-@pytest.mark.parametrize("delay", ["none", "stored", "outside steps"])
-def test_two_frameworks_behind_a_lock_are_held_only_if_the_replay_swaps_them(old, new, delay):
+@pytest.mark.parametrize("delay", ["none", "stored"])
+def test_two_frameworks_behind_a_lock_continue(old, new, delay):
     paid = []
 
     async def body():
@@ -151,7 +149,7 @@ def test_two_frameworks_behind_a_lock_are_held_only_if_the_replay_swaps_them(old
 
         async def earlier():
             if delay != "none":
-                await (agent.sleep(5) if delay == "stored" else asyncio.sleep(5))
+                await agent.sleep(5)
             async with lock:
                 await pay_with(old, paid, asks=False)
 
@@ -164,10 +162,6 @@ def test_two_frameworks_behind_a_lock_are_held_only_if_the_replay_swaps_them(old
 
     async def check(client, run):
         await answer(client, value=True)
-        if delay == "outside steps":  # Nothing shows which framework the task at the lock will use.
-            await asyncio.sleep(50)
-            assert "waits for a lock" in (await run.info()).detail
-            await answer(client, "repeat")
         await run.result()
         assert paid == [old, new]
         assert not (await run.info()).warnings

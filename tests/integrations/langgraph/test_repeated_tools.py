@@ -1,10 +1,11 @@
 """A task's next attempt makes other tool calls than the one before."""
 
 import asyncio
+from contextlib import nullcontext
 from typing import Annotated
 
 import pytest
-from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.language_models import FakeListChatModel, GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langgraph.func import task
@@ -15,10 +16,11 @@ from pydantic import Field
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
-from tests.integrations.dropped_effects import ATTEMPTS, DROPPED, DroppedEffects, fail_slowly, with_own_key
+from tests.integrations.deploys import is_held
+from tests.integrations.dropped_effects import ATTEMPTS, DroppedEffects, fail_slowly, with_own_key
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_node_retries import HI, graph_of
-from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, replayed
+from tests.integrations.loop_checks import PROGRAM, execute, held, pay_in_step, replayed, take_time
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -64,7 +66,7 @@ class TestDroppedEffects(DroppedEffects):
         await graph_of(ToolNode([tool(function)])).ainvoke({"messages": [reply_calling(function)]})
 
 
-def test_a_schema_that_now_refuses_a_call_which_has_paid_gives_a_warning():
+def test_a_schema_that_now_refuses_a_call_which_has_paid_holds_the_run():
     async def body(agent):
         @tool
         async def pay(order: Annotated[int, Field(le=0 if world.bank else 9)]) -> str:
@@ -74,26 +76,63 @@ def test_a_schema_that_now_refuses_a_call_which_has_paid_gives_a_warning():
 
         await run_graph(agent, graph_of(ToolNode([pay])), {"messages": [AIMessage("", tool_calls=[call_of(1)])]})
 
-    execute(body, retries=1)
-    assert [DROPPED in each for each in PROGRAM["warnings"]] == [True]
+    with held("missing_call"):
+        execute(body, retries=1)
 
 
 @pytest.mark.parametrize("is_skipped", [True, False])
 @pytest.mark.parametrize("place", ["subgraph", "task", "step"])
-def test_a_node_that_skips_the_place_of_its_payment_gives_a_warning(place, is_skipped):
+def test_a_node_that_skips_the_place_of_its_payment_is_held(place, is_skipped):
     async def paying(_state=None):
         await pay.ainvoke({"order": 1})
 
     places = {"subgraph": lambda: graph_of(paying).ainvoke(HI), "task": task(paying), "step": lambda: pay_in_step(1)}
-    execute(run_attempts(places[place], (lambda: asyncio.sleep(0)) if is_skipped else places[place]))
-    begun = "task/node had begun " + ("an effect" if place == "step" else "tool/pay")
-    assert [begun in each for each in PROGRAM["warnings"]] == [True] * is_skipped
+    with held("missing_call") if is_skipped else nullcontext():
+        execute(run_attempts(places[place], (lambda: asyncio.sleep(0)) if is_skipped else places[place]))
     assert list(world.bank.values()) == [1]
 
 
-def test_so_does_one_that_skips_a_task_which_has_used_its_own_key():
-    execute(run_attempts(lambda: task(with_own_key)(1), lambda: asyncio.sleep(0)))
-    assert ["task/node had begun task/with_own_key" in each for each in PROGRAM["warnings"]] == [True]
+@tool
+async def search(text: str) -> str:
+    """Search, without any effect."""
+    return text
+
+
+def test_a_node_may_choose_other_harmless_tools_after_another_reply_of_its_model():
+    model = FakeListChatModel(responses=["a", "b"])
+
+    async def research():
+        await search.ainvoke({"text": (await model.ainvoke("What next?")).text})
+        await pay_in_step(1)
+
+    execute(run_attempts(research, research))
+    assert (list(world.bank.values()), PROGRAM["warnings"]) == ([1], ())
+
+
+@pytest.mark.parametrize("is_retried_run", [False, True])
+@pytest.mark.parametrize("place", ["tool", "task", "subgraph"])
+def test_the_calls_that_followed_a_retried_error_are_not_missed(place, is_retried_run):
+    errors = [ConnectionError()]
+
+    async def flaky(_state=None):
+        """Fail once."""
+        if errors:
+            raise errors.pop()
+
+    async def node(_state):
+        places = {"tool": lambda: tool(flaky).ainvoke({}), "task": task(flaky)}
+        try:
+            await places.get(place, lambda: graph_of(flaky).ainvoke(HI))()
+        except ConnectionError:
+            await take_time(1)
+            raise
+
+    async def body(agent):
+        options = {"attempts": 1 if is_retried_run else 2}
+        await run_graph(agent, graph_of(node), HI, model_calls=options, tool_calls=options)
+
+    execute(body, retries=int(is_retried_run))
+    assert not errors
 
 
 def test_the_run_has_a_warning_if_a_retry_of_langgraph_gives_a_task_a_new_key():
@@ -107,27 +146,34 @@ def test_the_run_has_a_warning_if_a_retry_of_langgraph_gives_a_task_a_new_key():
     assert ["its effects get new keys" in each for each in PROGRAM["warnings"]] == [True]
 
 
-def test_a_warning_names_the_first_dropped_calls():
+def test_a_node_that_drops_some_of_its_calls_is_held():
     def first():
         return asyncio.gather(*(pay.ainvoke(call_of(order, f"c{order}")) for order in range(6)))
 
-    execute(run_attempts(first, lambda: pay.ainvoke(call_of(0, "c0"))))
-    assert ["tool/pay (call 'c1', 'c2', 'c3' and 2 more)" in each for each in PROGRAM["warnings"]] == [True]
+    with held("missing_call"):
+        execute(run_attempts(first, lambda: pay.ainvoke(call_of(0, "c0"))))
 
 
-def test_a_strict_run_fails_before_a_call_without_an_id_pays_with_a_new_key():
+@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("follows_reply", [False, True])
+@pytest.mark.parametrize(("decision", "paid"), [("keep", [1]), ("repeat", [1, 2])])
+def test_a_run_is_held_before_a_call_without_an_id_pays_with_a_new_key(decision, paid, follows_reply):
+    async def paying(order):
+        if follows_reply:
+            await FakeListChatModel(responses=["Pay."]).ainvoke("What next?")
+        await pay.ainvoke({"order": order})
+
     async def scenario(_cluster, client):
         async with client.worker(replayed):
-            await has_status(run := await client.agent("ann").start(replayed), "failed")
-            assert "calls tool/pay with other arguments than before" in (await run.info()).error
+            run = await client.agent("ann").start(replayed)
+            assert (await is_held(run)).divergence.code == "changed_arguments"
             assert list(world.bank.values()) == [1]
-            await run.retry()
+            await run.resolve(decision)
             await run.result(timeout_s=60)
-        return (await run.info()).warnings
 
-    PROGRAM["body"] = run_attempts(lambda: pay.ainvoke({"order": 1}), lambda: pay.ainvoke({"order": 2}))
-    assert ["had begun tool/pay" in each for each in simulate(scenario)] == [True]
-    assert list(world.bank.values()) == [1, 2]
+    PROGRAM["body"] = run_attempts(lambda: paying(1), lambda: paying(2))
+    simulate(scenario)
+    assert list(world.bank.values()) == paid
 
 
 def test_but_it_may_follow_its_earlier_call_with_a_new_one():

@@ -23,6 +23,7 @@ import tallystick
 from tallystick._model.digests import digest_of
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations import durable_scenario as shared
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import Message, simulate, world
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.tool_warnings import (
@@ -35,7 +36,6 @@ from tests.integrations.tool_warnings import (
     check_warning_for_other_item,
 )
 from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
-from tests.simulated.workflows.test_deploys import is_held
 
 pytestmark = pytest.mark.slow
 
@@ -46,13 +46,13 @@ def deploy(graph, **options):
     deployed.graph, deployed.options = graph, options
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def chat(agent, text):
     state = await run_graph(agent, deployed.graph, {"messages": [("user", text)]}, **deployed.options)
     return state["messages"][-1].content
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def job(agent):
     return (await run_graph(agent, deployed.graph, {"log": []}, **deployed.options))["log"]
 
@@ -458,14 +458,14 @@ def test_retention_keeps_the_turns_of_a_run_until_it_has_ended():
     simulate(scenario)
 
 
-def test_a_strict_run_is_held_before_its_graph_continues_without_a_change_to_the_context():
+def test_a_run_is_held_before_its_graph_continues_without_a_change_to_the_context():
     async def add():
         get_runtime().context["cart"].append("book")
 
     async def ask():
         return interrupt("Buy?")
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def shop(agent):
         await run_graph(agent, sequence(add, ask), {"log": []}, context={"cart": []})
 
@@ -481,7 +481,7 @@ def test_a_strict_run_is_held_before_its_graph_continues_without_a_change_to_the
 
 @pytest.mark.long(keep=2)
 @pytest.mark.parametrize("kind", KINDS_OF_SHOPS)
-def test_a_strict_run_is_held_if_a_tool_has_changed_its_own_data(kind):
+def test_a_run_is_held_if_a_tool_has_changed_its_own_data(kind):
     async def take_order(_state):
         await tallystick.current_run().agent.sleep(60)
         world.bank["order"] = 1
@@ -490,7 +490,7 @@ def test_a_strict_run_is_held_if_a_tool_has_changed_its_own_data(kind):
         tools = ToolNode([tool("add", description="Add an item.")(adding(kind, shared_shop))])
         return StateGraph(MessagesState).add_sequence([("t", tools), take_order]).add_edge(START, "t").compile()
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def shop(agent):
         reply = AIMessage("", tool_calls=[{"name": "add", "args": {}, "id": "1"}])
         await run_graph(agent, graph(), {"messages": [reply]})
@@ -514,7 +514,7 @@ def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(kind):
 
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("customers", [["ann", "bob", "cy"], ["ann", "ann"]])
-def test_a_strict_run_is_held_if_only_the_tools_distinguish_its_turns(customers):
+def test_a_run_is_held_if_only_the_tools_distinguish_its_turns(customers):
     check_hold_for_hidden_items(call_refund, customers)
 
 

@@ -64,7 +64,7 @@ async def use_up():
     tallystick.usage(dollars=1)
 
 
-@tallystick.workflow(strict=True, budget={"dollars": 1})
+@tallystick.workflow(budget={"dollars": 1})
 async def cleaning_up(agent, turns):
     try:
         await use_up()
@@ -132,7 +132,7 @@ def test_a_cleanup_may_make_ten_calls():
     assert paid_calls(model, turns=10, status="cancelled") == 10
 
 
-@tallystick.workflow(strict=True, budget={"dollars": 5})
+@tallystick.workflow(budget={"dollars": 5})
 async def without_price(agent):
     await run_graph(agent, deployed.graph, {"log": []})
     await agent.receive()

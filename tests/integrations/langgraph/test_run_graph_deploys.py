@@ -7,12 +7,14 @@ from types import SimpleNamespace
 import pytest
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import tool
+from langgraph.func import task
 from langgraph.graph import END, START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import (
@@ -90,7 +92,7 @@ def approval(*names):
     return {"action_requests": [{"name": name, "args": {}} for name in names], "review_configs": configs}
 
 
-def refused(old, new, error, *, answer=True, then=None):
+def refused(old, new, error, *, answer=True):
     """Check that a waiting run fails under the new graph, and ends under the old one. Return its `RunCheck`."""
 
     async def scenario(_cluster, client):
@@ -104,7 +106,7 @@ def refused(old, new, error, *, answer=True, then=None):
             with pytest.raises(tallystick.Invalid, match=error):
                 await run.result(timeout_s=60)
             assert world.bank == paid
-            deploy(then or old)
+            deploy(old)
             await run.retry()
             await run.result(timeout_s=60)
             return check
@@ -112,18 +114,59 @@ def refused(old, new, error, *, answer=True, then=None):
     return simulate(scenario)
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize("effect", [pay, idle, lambda: charge(9), lambda: tool(pay).ainvoke({})])
-def test_a_no_stops_a_task_that_has_lost_its_interrupt(effect):
+def held(old, new, code, *, answer=False, repeats=False):
+    """Check that a waiting run is held under the new graph, and ends under the old one or after `repeat`."""
+
+    async def scenario(_cluster, client):
+        deploy(old)
+        async with client.worker(job):
+            await has_status(run := await client.agent("ann").start(job), "waiting")
+            deploy(new)
+            paid = dict(world.bank)
+            await answer_next(client, run, answer)
+            assert ((await is_held(run)).divergence.code, world.bank) == (code, paid)
+            if repeats:
+                await run.resolve("repeat")
+                await answer_next(client, run, answer=True)
+            else:
+                deploy(old)
+                await run.retry()
+            await run.result(timeout_s=60)
+
+    simulate(scenario)
+
+
+def in_tool_call(function):
+    @tool
+    async def order():
+        """Take an order."""
+        return await function()
+
+    return order.ainvoke({})
+
+
+@pytest.mark.long(keep=3)
+@pytest.mark.parametrize("around", [lambda function: function(), in_tool_call])
+@pytest.mark.parametrize(
+    ("effect", "code"),
+    [
+        (pay, "missing_call"),
+        (idle, "missing_call"),
+        (lambda: charge(9), "new_call"),
+        (lambda: tool(pay).ainvoke({}), "new_call"),
+        (lambda: task(pay)(), "new_call"),
+        (lambda: path("pay").ainvoke({"log": []}), "new_call"),
+    ],
+)
+def test_a_no_stops_a_task_that_has_lost_its_interrupt(effect, code, around):
     def graph(ask):
         async def node():
             await charge(1)
             return ask("Pay?") and await effect()
 
-        return sequence(node)
+        return sequence(lambda: around(node))
 
-    outcome = "It has run to its end" if effect is idle else "If a deploy"
-    refused(graph(interrupt), graph(bool), f"no longer reaches.* ignore a no. {outcome}", answer=False)
+    held(graph(interrupt), graph(bool), code)
     assert [*world.bank.values()] == [1]
 
 
@@ -132,44 +175,25 @@ async def confirm():
 
 
 def ordering(action):
-    @tool
     async def order():
-        """Take an order."""
         await action()
 
-    return sequence(lambda: order.ainvoke({}))
+    return sequence(lambda: in_tool_call(order))
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("graph", [ordering, sequence])
-def test_a_no_stops_a_tool_or_task_that_has_lost_its_own_question(graph):
-    async def scenario(_cluster, client):
-        deploy(graph(confirm))
-        async with client.worker(job):
-            run = await client.agent("ann").start(job)
-            await answer_next(client, run, lambda _: bool(deploy(graph(pay))))
-            for then in (pay, confirm):
-                with pytest.raises(tallystick.Invalid, match="no longer reaches"):
-                    await run.result(timeout_s=60)
-                deploy(graph(then))
-                await run.retry()
-            await run.result(timeout_s=60)
-
-    simulate(scenario)
+@pytest.mark.parametrize(
+    ("new", "code"),
+    [
+        (pay, "missing_call"),
+        (idle, "missing_call"),
+        (lambda: tallystick.current_run().agent.ask("Send a mail?"), "changed_arguments"),
+    ],
+)
+def test_a_no_stops_a_tool_or_task_that_has_lost_its_own_question(graph, new, code):
+    held(graph(confirm), graph(new), code)
     assert not world.bank
-
-
-def test_a_tool_that_ends_without_its_no_warns(caplog):
-    deploy(ordering(confirm))
-    outcome(job, answers=[lambda _: bool(deploy(ordering(idle)))])
-    assert "tool/order has ended without" in caplog.text
-
-
-def test_a_tool_that_asks_something_else_after_a_no_warns(caplog):
-    deploy(ordering(confirm))
-    new = ordering(lambda: tallystick.current_run().agent.ask("Send a mail?"))
-    outcome(job, answers=[lambda _: bool(deploy(new)), True])
-    assert "tool/order asks another question" in caplog.text
 
 
 @pytest.mark.long(keep=2)
@@ -197,9 +221,8 @@ def test_a_node_may_be_added_to_a_cycle():
     assert len(world.bank) == 1
 
 
-def test_a_task_may_skip_its_interrupt_after_a_yes():
-    deploy(path("review", "pay"))
-    outcome(job, answers=[lambda _: deploy(path("review", "pay", review=idle)) or True])
+def test_a_task_that_skips_its_interrupt_is_held_after_a_yes_too():
+    held(path("review", "pay"), path("review", "pay", review=idle), "missing_call", answer=True)
     assert len(world.bank) == 1
 
 
@@ -220,53 +243,34 @@ def asking_about(*names):
 
 
 def test_a_question_about_another_tool_does_not_replace_a_rejection():
-    refused(asking_about("refund"), asking_about("mail"), "tool/refund", answer={"decisions": [{"type": "reject"}]})
+    held(asking_about("refund"), asking_about("mail"), "changed_interrupt", answer={"decisions": [{"type": "reject"}]})
 
 
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_restored", [True, False])
-def test_another_interrupt_replaces_a_no_only_after_a_retry(is_restored):
+def test_another_interrupt_replaces_a_no_only_after_a_decision(is_restored):
     def graph(text):
         async def node():
             return interrupt(text) and await charge(9)
 
         return sequence(node)
 
-    async def scenario(_cluster, client):
-        deploy(graph("Pay?"))
-        async with client.worker(job):
-            run = await client.agent("ann").start(job)
-            await answer_next(client, run, lambda _: bool(deploy(graph("Send a mail?"))))
-            with pytest.raises(tallystick.Invalid, match="another interrupt"):
-                await run.result(timeout_s=60)
-            if is_restored:
-                deploy(graph("Pay?"))
-            await run.retry()
-            if not is_restored:
-                await answer_next(client, run, answer=True)
-            await run.result(timeout_s=60)
-
-    simulate(scenario)
+    held(graph("Pay?"), graph("Send a mail?"), "changed_interrupt", repeats=not is_restored)
     assert bool(world.bank) != is_restored
 
 
 def test_a_no_stops_a_task_whose_step_has_lost_its_interrupt():
-    @tallystick.step
-    async def may_pay():
-        return ask("Pay?")
+    def graph(ask):
+        @tallystick.step
+        async def may_pay():
+            return ask("Pay?")
 
-    async def node():
-        return await may_pay() and await charge(9)
+        async def node():
+            return await may_pay() and await charge(9)
 
-    def remove(_question):
-        nonlocal ask
-        ask = bool
-        return False
+        return sequence(node)
 
-    ask = interrupt
-    deploy(sequence(node))
-    with pytest.raises(tallystick.Invalid, match="no longer reaches"):
-        outcome(job, answers=[remove])
+    held(graph(interrupt), graph(bool), "missing_call")
     assert not world.bank
 
 
@@ -577,7 +581,7 @@ def test_an_unchanged_subgraph_may_loop_defer_send_and_join(around, graph, round
     assert len(world.bank) == rounds
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def rerouted_job(agent):
     await run_graph(agent, routed("pay"), {"log": []}, thread("ann"))
 
@@ -626,15 +630,14 @@ def test_the_nodes_that_are_still_to_come_may_change_places():
 
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
-    ("old", "new", "payments"),
+    ("old", "new", "code"),
     [
-        (pay, lambda: charge(9), 1),
-        (lambda: charge(9), pay, 1),
-        (pay, tallystick.step(name="moved_payment")(pay), 1),
-        (pay, lambda: charge(9), 2),
+        (pay, lambda: charge(9), "new_call"),
+        (lambda: charge(9), pay, "missing_call"),
+        (pay, tallystick.step(name="moved_payment")(pay), "new_call"),
     ],
 )
-def test_an_effect_with_another_key_needs_a_retry(old, new, payments):
+def test_an_effect_with_another_key_holds_the_run(old, new, code):
     def graph(effect):
         @tool
         async def order():
@@ -644,25 +647,19 @@ def test_an_effect_with_another_key_needs_a_retry(old, new, payments):
 
         return sequence(lambda: order.ainvoke({}))
 
-    refused(graph(old), graph(new), "another effect_key", then=graph(old if payments == 1 else new))
-    assert len(world.bank) == payments
+    held(graph(old), graph(new), code)
+    assert len(world.bank) == 1
 
 
-@pytest.mark.parametrize("is_one_node", [True, False])
-def test_the_check_names_the_effects_of_an_interrupted_node_as_unchecked(is_one_node):
-    async def buy(state):
-        await charge(9)
-        return await review(state) if is_one_node else None
-
+def test_the_check_names_the_question_of_an_interrupted_node_as_unchecked():
     async def scenario(_cluster, client):
         async with client.worker(job):
             await has_status(await client.agent("ann").start(job), "waiting")
         (result,) = await client.check_runs(job)
         assert result.is_safe
-        labels = [each.partition(":")[0] for each in result.unchecked]
-        assert labels == (["test_run_graph.charge", "task/buy"] if is_one_node else ["task/review"])
+        assert [each.partition(":")[0] for each in result.unchecked] == ["graph.interrupt"]
 
-    deploy(path("buy", "review", buy=buy))
+    deploy(path("pay", "review"))
     simulate(scenario)
 
 

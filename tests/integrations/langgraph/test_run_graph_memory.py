@@ -35,7 +35,7 @@ def chat(name):
     return builder.set_entry_point(name).compile(name=name)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def nightly(agent, day):
     state = await run_graph(agent, deployed.graph, {"day": day, "due": []}, **deployed.options)
     await agent.sleep(60)
@@ -132,7 +132,7 @@ def test_a_loop_warns_if_one_item_gets_the_messages_of_another(options, asks, co
 
 @pytest.mark.parametrize("key", [None, "item"])
 def test_a_key_that_comes_again_in_another_run_gives_a_warning(key):
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def job(agent, key):
         await run_graph(agent, chat("writer"), {"messages": [("user", "Go.")]}, key=key)
 
@@ -146,7 +146,7 @@ def test_a_key_that_comes_again_in_another_run_gives_a_warning(key):
 
 
 def test_the_graph_of_another_run_gives_that_warning_too():
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def job(agent, name):
         await run_graph(agent, chat(name), {"messages": [("user", name)]})
 
@@ -164,7 +164,7 @@ def test_the_graph_of_another_run_gives_that_warning_too():
 
 @pytest.mark.parametrize("is_child_first", [False, True])
 def test_a_key_and_a_child_of_the_same_name_do_not_share_a_thread(is_child_first):
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def turn(agent, key):
         await run_graph(agent, chat("writer"), {"messages": [("user", agent.name)]}, key=key)
 

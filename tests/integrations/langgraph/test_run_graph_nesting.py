@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = {}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def program(agent):
     await PROGRAM["body"](agent)
 

@@ -1,6 +1,7 @@
 """`run_graph` when something differs the next time that a node, a turn or an agent runs."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from langchain_core.callbacks import BaseCallbackHandler
@@ -13,6 +14,7 @@ from langgraph.types import RetryPolicy, interrupt
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, aonce, once, run_graph
 from tallystick.runs.pitfalls import warn_once
+from tests.integrations.deploys import code, is_held
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import (
@@ -20,15 +22,12 @@ from tests.integrations.langgraph.test_run_graph import (
     answer_next,
     charge,
     deploy,
-    deployed,
     job,
     outcome,
     sequence,
 )
-from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute
+from tests.integrations.loop_checks import ENDINGS, check_blocking_tool, execute, held
 from tests.simulated.workflows.harness import has_status
-from tests.simulated.workflows.test_deploys import code, is_held, think
-from tests.simulated.workflows.test_turn_inputs import look_up, repeat_until_it_goes_on
 from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -49,7 +48,7 @@ def test_the_effect_of_a_finished_node_is_not_missed(caplog):
 
 
 @pytest.mark.parametrize("skips", [True, False])
-def test_a_node_warns_if_its_next_attempt_skips_its_effect(skips):
+def test_the_next_attempt_at_a_node_does_not_repeat_an_effect_of_once(skips):
     async def mails():
         attempt = count("attempt")
         if attempt == 1 or not skips:
@@ -57,32 +56,9 @@ def test_a_node_warns_if_its_next_attempt_skips_its_effect(skips):
         if attempt == 1:
             raise ConnectionError
 
-    deploy(sequence(mails))
-    assert ["had begun an effect" in each for each in outcome(job).warnings] == [True] * skips
+    with held("missing_call") if skips else nullcontext():
+        execute(lambda agent: run_graph(agent, sequence(mails), {"log": []}))
     assert world.begun["mail"] == 1
-
-
-@pytest.mark.parametrize(
-    ("changed", "question", "answer", "warns"),
-    [("new", "Send it?", False, True), ("old", "Send it?", True, False), ("new", "Send {}?", True, False)],
-)
-def test_a_run_warns_if_the_answer_to_an_interrupt_was_about_another_draft(changed, question, answer, warns):
-    async def reviews():
-        return interrupt(question.format(await think(code.prompt)))
-
-    async def scenario(_cluster, client):
-        async with client.worker(job):
-            await has_status(run := await client.agent("ann").start(job), "waiting")
-            code.prompt = changed
-            await answer_next(client, run, answer)
-            if "{}" in question:
-                await answer_next(client, run, answer)
-            assert await run.result(timeout_s=60) == [answer]
-            assert ["changed before a question" in each for each in (await run.info()).warnings] == [True] * warns
-
-    code.prompt = "old"
-    deploy(sequence(reviews))
-    simulate(scenario)
 
 
 async def test_a_blocking_effect_is_not_taken_for_a_write_outside_a_step(endpoints, namespace, caplog):
@@ -133,13 +109,8 @@ def test_overlapping_chains_of_tasks_warn(is_wrapped, caplog):
     assert ("match their results" in caplog.text) != is_wrapped
 
 
-@tallystick.workflow
-async def lenient_job(agent):
-    return (await run_graph(agent, deployed.graph, {"log": []}))["log"]
-
-
-@pytest.mark.parametrize(("decision", "payments"), [("keep", 1), ("repeat", 2), (None, 1)])
-def test_a_renamed_graph_holds_a_strict_run(decision, payments, monkeypatch):
+@pytest.mark.parametrize("decision", ["keep", None])
+def test_a_renamed_graph_holds_a_run(decision, monkeypatch):
     monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 10)
 
     async def review():
@@ -152,64 +123,60 @@ def test_a_renamed_graph_holds_a_strict_run(decision, payments, monkeypatch):
         async with client.worker(job):
             await has_status(run := await client.agent("ann").start(job), "waiting")
             deploy_as("new")
-            assert "'old'" in (await client.check_runs(job))[0].problem
+            (check,) = await client.check_runs(job)
             await answer_next(client, run, "yes")
             await asyncio.sleep(15)
-            assert (info := await run.info()).is_held
-            assert "'old'" in info.detail
+            assert (await run.info()).divergence == check.divergence
+            assert (check.divergence.code, check.divergence.stored_call) == ("other_graph", "old")
             if decision:
                 await run.resolve(decision)
             else:
                 deploy_as("old")
-            # A turn that begins again is also held before it repeats its step.
-            for answer in ["repeat", "yes", "yes"] if decision == "repeat" else ["yes"]:
-                await answer_next(client, run, answer)
-            assert (await run.result())[-3:] == [payments, "yes", "yes"]
-            assert decision == "repeat" or not (await run.info()).warnings
+            await answer_next(client, run, "yes")
+            assert (await run.result(), (await run.info()).warnings) == ([1, "yes", "yes"], ())
 
     deploy_as("old")
     simulate(scenario)
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.parametrize(("text", "is_paused"), [("check", False), ("help", False), ("check", True)])
-def test_a_graph_that_is_inserted_before_stored_ones_gets_a_turn_of_its_own(text, is_paused):
-    @tallystick.workflow(name="inserted-graph", strict=True)
-    async def inserting(agent, text, is_paused):
-        async def review():
-            return interrupt("Go on?") if is_paused else "yes"
+@pytest.mark.parametrize("thread_id", ["support", "screen"])
+def test_a_graph_that_is_inserted_before_a_stored_one_is_held_until_it_is_declared(thread_id):
+    async def review():
+        return interrupt("Go on?")
 
-        def turn(name, text, *nodes):
-            return run_graph(agent, sequence(*nodes, name=name), {"log": [text]}, {"configurable": {"thread_id": name}})
-
-        states = [await turn("screen", text, lambda: charge(1), lambda: think("ok"))] if world.begun["deploy"] else []
-        states += [await turn(name, "help", lambda: charge(9), review) for name in ("support", "survey")[is_paused:]]
-        await agent.receive()
-        await agent.receive()
-        return [each["log"] for each in states]
+    @tallystick.workflow(name="inserted-graph")
+    async def inserting(agent):
+        if version == 1 or (version == 2 and await agent.patched("screen")):
+            await run_graph(agent, sequence(lambda: charge(1), name="screen"), {"log": []}, thread(thread_id))
+        return await run_graph(agent, sequence(lambda: charge(9), review), {"log": []}, thread("support"))
 
     async def scenario(_cluster, client):
+        nonlocal version
         async with client.worker(inserting):
-            await has_status(run := await client.agent("ann").start(inserting, text, is_paused), "waiting")
-            count("deploy")
-            await (answer_next(client, run, "yes") if is_paused else client.agent("ann").send(1))
-            assert "the graph 'screen'" in (await is_held(run)).detail
-            if text != "help":  # With an equal input, it could be a renamed graph.
-                with pytest.raises(tallystick.Invalid, match="no stored call fits"):
-                    await run.resolve("keep")
-            await repeat_until_it_goes_on(run)
-            assert (await client.check_runs(inserting))[0].is_unchanged
-            for _ in range(2):
-                await client.agent("ann").send(1)
-            stored = [["help", 1, "yes"], ["help", 2, "yes"]][: 2 - is_paused]
-            assert await run.result(timeout_s=60) == [[text, len(stored) + 1, "ok"], *stored]
-        assert (len(world.bank), (await run.info()).warnings) == (len(stored) + 1, ())
+            await has_status(run := await client.agent("ann").start(inserting), "waiting")
+            version = 1
+            await answer_next(client, run, "yes")
+            expected = "other_graph" if thread_id == "support" else "changed_arguments"
+            assert (await is_held(run)).divergence.code == expected
+            version = 2
+            await run.retry()
+            assert await run.result(timeout_s=60) == {"log": [1, "yes"]}
 
+    version = 0
     simulate(scenario)
+    assert [*world.bank.values()] == [9]
+
+
+@tallystick.step(attempts=1)
+async def look_up(order):
+    if order in code.missing:
+        raise ConnectionError
+    return order
 
 
 def test_a_retry_makes_a_new_turn_between_two_stored_ones():
-    @tallystick.workflow(name="graph-batch", strict=True)
+    @tallystick.workflow(name="graph-batch")
     async def batch(agent):
         logs, errors = [], []
         for order in "ABC":
@@ -228,58 +195,12 @@ def test_a_retry_makes_a_new_turn_between_two_stored_ones():
             await has_status(run := await client.agent("ann").start(batch), "failed")
             code.missing = ""
             await run.retry()
-            assert await repeat_until_it_goes_on(run) == 1
+            assert (await is_held(run)).divergence.code == "retried_call"
+            await run.resolve("repeat")
             await client.agent("ann").send(1)
             assert await run.result(timeout_s=60) == [["A", 1], ["B", 3], ["C", 2]]
         assert (len(world.bank), (await run.info()).warnings) == (3, ())
 
-    simulate(scenario)
-
-
-def test_a_hold_says_how_to_insert_a_turn_before_an_unfinished_one_of_its_thread():
-    @tallystick.workflow(name="shared-thread", strict=True)
-    async def inserting(agent):
-        async def review():
-            return interrupt("Go on?")
-
-        saver = TallystickSaver(agent.client)
-        if world.begun["deploy"]:
-            key = "added" if world.begun["key"] else None
-            added = sequence(lambda: think("ok"), checkpointer=saver)
-            await run_graph(agent, added, {"log": [await think("B")]}, key=key)
-        return (await run_graph(agent, sequence(lambda: charge(9), review, checkpointer=saver), {"log": ["C"]}))["log"]
-
-    async def scenario(_cluster, client):
-        async with client.worker(inserting):
-            await has_status(run := await client.agent("ann").start(inserting), "waiting")
-            count("deploy")
-            await answer_next(client, run, "yes")
-            assert "give an inserted graph a key" in (await is_held(run)).detail
-            count("key")
-            await run.resolve("repeat")
-            await repeat_until_it_goes_on(run)
-            assert await run.result(timeout_s=60) == ["C", 1, "yes"]
-        assert (len(world.bank), (await run.info()).warnings) == (1, ())
-
-    simulate(scenario)
-
-
-def test_a_renamed_graph_fails_until_its_name_is_back():
-    async def pay():
-        return [await charge(9), interrupt("Go on?")]
-
-    async def scenario(_cluster, client):
-        async with client.worker(lenient_job):
-            await has_status(run := await client.agent("ann").start(lenient_job), "waiting")
-            deploy(sequence(pay, name="new"))
-            await answer_next(client, run, "yes")
-            with pytest.raises(tallystick.Invalid, match="'old'"):
-                await run.result()
-            deploy(sequence(pay, name="old"))
-            await run.retry()
-            assert await run.result() == [[1, "yes"]]
-
-    deploy(sequence(pay, name="old"))
     simulate(scenario)
 
 
@@ -422,7 +343,7 @@ def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
         for customer in next(versions):
             await run_graph(agent, sequence(lambda: charge(9)), {"log": []}, context={"customer": customer})
 
-    with pytest.raises(tallystick.Invalid, match="in another order"):
+    with held("missing_call"):
         execute(body)
 
 
@@ -545,13 +466,13 @@ def test_erasing_an_agent_erases_its_threads_and_no_others(name, is_deleted):
     simulate(scenario)
 
 
-def test_a_changed_step_that_gives_a_stored_turn_another_input_holds_the_run():
+def test_another_input_for_a_stored_turn_holds_the_run():
     async def review():
         return interrupt("Go on?")
 
-    @tallystick.workflow(name="after-a-step", strict=True)
+    @tallystick.workflow(name="after-a-step")
     async def after_step(agent):
-        text = await think("new" if world.begun["deploy"] else "old")
+        text = "new" if world.begun["deploy"] else "old"
         return await run_graph(agent, sequence(review), {"log": [text]})
 
     async def scenario(_cluster, client):
@@ -559,7 +480,7 @@ def test_a_changed_step_that_gives_a_stored_turn_another_input_holds_the_run():
             await has_status(run := await client.agent("ann").start(after_step), "waiting")
             count("deploy")
             await answer_next(client, run, "yes")
-            assert "another input" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "changed_arguments"
             await run.resolve("keep")
             assert await run.result(timeout_s=60) == {"log": ["old", "yes"]}
 

@@ -31,6 +31,7 @@ async def write_note():
         raise ConnectionError("the provider is down")
 
 
+@tallystick.workflow
 async def rerun(agent, second, timeout_s):
     world.is_down = True
     try:
@@ -42,14 +43,10 @@ async def rerun(agent, second, timeout_s):
     await run_graph(agent, deployed.graph, {"log": [second]})
 
 
-strict = tallystick.workflow(name="strict", strict=True)(rerun)
-lenient = tallystick.workflow(name="lenient")(rerun)
-
-
-def ended(workflow, pay, second="first", timeout_s=None):
+def ended(pay, second="first", timeout_s=None):
     async def scenario(_cluster, client):
-        async with client.worker(workflow):
-            run = await client.agent("ann").start(workflow, second, timeout_s)
+        async with client.worker(rerun):
+            run = await client.agent("ann").start(rerun, second, timeout_s)
             await asyncio.gather(run.result(), return_exceptions=True)
             return await run.info()
 
@@ -59,27 +56,22 @@ def ended(workflow, pay, second="first", timeout_s=None):
 
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("pay", "timeout_s"), [(pay_with_own_key, None), (pay_in_step, None), (pay_in_step, 5)])
-def test_a_strict_run_does_not_pay_with_a_second_key(pay, timeout_s):
-    info = ended(strict, pay, timeout_s=timeout_s)
+def test_a_run_does_not_pay_with_a_second_key(pay, timeout_s):
+    info = ended(pay, timeout_s=timeout_s)
     assert (info.status, len(world.bank)) == ("failed", 1)
     assert "has taken an effect_key in a failed turn" in info.error
 
 
-def test_any_other_run_gets_a_warning():
-    assert any("in a failed turn" in each for each in ended(lenient, pay_in_step).warnings)
-    assert len(world.bank) == 2
-
-
 @pytest.mark.parametrize(("pay", "second", "keys"), [(lambda: charge_once(7), "first", 1), (pay_in_step, "next", 2)])
 def test_an_effect_with_once_per_and_another_input_are_not_refused(pay, second, keys):
-    info = ended(strict, pay, second)
+    info = ended(pay, second)
     assert (info.status, info.warnings, len(world.bank)) == ("done", (), keys)
 
 
 def test_a_retry_continues_after_the_refusal():
     async def scenario(_cluster, client):
-        async with client.worker(strict):
-            run = await client.agent("ann").start(strict, "first", None)
+        async with client.worker(rerun):
+            run = await client.agent("ann").start(rerun, "first", None)
             with pytest.raises(tallystick.Invalid):
                 await run.result()
             await run.retry()

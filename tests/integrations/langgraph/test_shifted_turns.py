@@ -5,22 +5,16 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
+from tests.integrations.deploys import code, is_held
 from tests.integrations.durable_scenario import pay
 from tests.integrations.langgraph import test_run_graph
 from tests.integrations.langgraph.test_run_graph_deploys import idle
 from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item, deploy_during, paid, with_worker
-from tests.simulated.workflows.test_deploys import code, is_held
 from tests.wait import until
 
 
 class TestGraph(ShiftedTurns):
-    # Any node may have had an effect, so a graph's cancel is held even before the first tool call.
-    test_a_cancel_does_not_save_the_calls_of_a_turn_under_another_prompt = None
-    # A graph is itself an effect, so the rules for `repeat` are those of a step.
-    test_repeat_for_a_turn_does_not_cover_an_added_effect_of_the_program = None
-    test_repeat_for_a_turn_does_not_cover_a_step_that_a_later_deploy_changes = None
-
     conversation = test_run_graph.TestOwnGraph.conversation
 
     async def say(self, agent, text, key=None):
@@ -30,7 +24,7 @@ class TestGraph(ShiftedTurns):
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_skipped", [True, False])
     @pytest.mark.parametrize("where", ["thread_id", "customer"])
-    def test_an_item_outside_the_prompt_gets_a_skipped_turn_only_with_a_warning(self, where, is_skipped):
+    def test_an_item_outside_the_prompt_does_not_get_a_skipped_turn(self, where, is_skipped):
         async def refund(agent, item):
             test_run_graph.deploy(graph := test_run_graph.own_agent(pay, test_run_graph.refund))
             await run_graph(agent, graph, {"messages": [("user", "R")]}, {"configurable": {where: item}})
@@ -52,7 +46,7 @@ class TestGraph(ShiftedTurns):
         async def scenario(_cluster, client):
             run = await deploy_during(client, body)
             await client.agent("ann").send("go on")
-            assert "an unnamed graph with other nodes or tools" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "other_graph"
             await run.resolve("keep")
             await run.result(timeout_s=120)
             assert paid() == "A" * (difference == "tools")
@@ -69,7 +63,7 @@ class TestGraph(ShiftedTurns):
         async def scenario(_cluster, client):
             run = await deploy_during(client, body)
             await client.agent("ann").send("go on")
-            assert "ran before the last wait" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "missing_call"
 
         with_worker(scenario)
 

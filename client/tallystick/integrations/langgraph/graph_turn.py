@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from random import Random
@@ -245,6 +245,8 @@ class _Turn:
         self._scope, self._loop, self._options, self._config, self._context = scope, loop, options, config, context
         self._execution = cast("Execution", scope.run.execution)
         self._name = ""
+        self._home: list[Any] = []
+        """The step and the loop in which the turn began. After `keep`, they may be those of the earlier code."""
         self._checked_answers: dict[str, int] = {}
         self._handlers = ErrorHandlers(scope.run)
         self._saver = parts_of(saver).for_workflow(
@@ -298,9 +300,9 @@ class _Turn:
         begun = await self._loop.call(
             "graph.begin", 0, partial(self._begin, given), ONE_ATTEMPT, may_suspend=True, is_effect=True
         )
-        self._thread_id, self._start, self._owner, name, shape, home = begun
-        self._name = digest_of([self._scope.run.name, *home])
-        await self._check_same_graph(name, shape, home)
+        self._thread_id, self._start, self._owner, name, shape, self._home = begun
+        self._name = digest_of([self._scope.run.name, *self._home])
+        await self._check_same_graph(name, shape)
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
         self._stored_shape = note.value["shape"] if note else shape
         if note := self._scope.run.replay.notes.get(BEGUN, self._context_key):
@@ -321,7 +323,7 @@ class _Turn:
                     await self._warn_of_lost_answers()
             raise
 
-    async def _check_same_graph(self, name: str, shape: Shape, home: JSON) -> None:
+    async def _check_same_graph(self, name: str, shape: Shape) -> None:
         """Hold the run if another graph has begun the turn. An unnamed one is known only by its nodes and tools."""
         own = self._graph.get_name()
         if name != own or (own == DEFAULT_NAME and has_nothing_in_common(shape, self._shape)):
@@ -333,7 +335,7 @@ class _Turn:
             remedy = 'if await agent.patched("new-graph"):'
             doubt = Divergence("other_graph", f"{message} {remedy}", own, name, remedy=remedy)
             with self._execution.suspension.calling(self._scope), outside_runs():
-                key = digest_of(["renamed", home, own])
+                key = digest_of(["renamed", self._home, own])
                 await self._scope.run.replay.journal.confirm(self._scope, key, doubt, ["keep"])
 
     async def _check_before_deploy(self) -> None:
@@ -356,19 +358,16 @@ class _Turn:
     async def _run_to_end(self, given: object) -> Any:
         answers: dict[str, list[_Answer]] = {}
         in_steps, times = set[str](), Counter[str]()
-        call = partial(self._loop.call, retry=ONE_ATTEMPT, may_suspend=True)
-        name_of = partial(first_call_name, inside=self._scope.identity, loop_id=self._loop.id)
         for number in itertools.count():
-            end = await call("graph.run", number, partial(self._advance, given, answers), context=self._context)
+            end = await self._call("graph.run", number, partial(self._advance, given, answers), context=self._context)
             asked = self._open_interrupts = end["interrupts"]
             self._last_asked = {each["key"].partition(":")[0] for each in asked}
             if not asked:
                 break
             for at, each in enumerate(asked):
-                self._add_to_history(each, name_of("graph.run", number))
-                if REFUSE_WRITE.get() and not self._scope.run.replay.has_result(
-                    name_of("graph.interrupt", [number, at])
-                ):
+                self._add_to_history(each, first_call_name("graph.run", number, *self._home))
+                question = first_call_name("graph.interrupt", [number, at], *self._home)
+                if REFUSE_WRITE.get() and not self._scope.run.replay.has_result(question):
                     with self._failing_after_history():
                         self._defaults.check_open(each.get("tool_schemas", {}), each["value"])
             places = {each["key"].rpartition(":")[0]: each["task"] for each in asked}
@@ -381,7 +380,7 @@ class _Turn:
                     "once that step is skipped. Call interrupt outside steps, or use agent.ask"
                 )
             in_steps.update(each["task"] for each in asked if each["is_in_step"])
-            ask = partial(call, "graph.interrupt", only_asks=True)
+            ask = partial(self._call, "graph.interrupt", only_asks=True)
             calls = [
                 ask([number, at], partial(self._ask, each), on_outcome=partial(self._note_answer, each))
                 for at, each in enumerate(asked)
@@ -393,6 +392,13 @@ class _Turn:
             self._open_interrupts = []
         self._unsaved.withdraw()
         return await self._output(end["checkpoint"])
+
+    async def _call(self, label: str, place: JSON, body: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+        """Make a later step of the turn. A decision to keep its first step holds for this one too."""
+        own = first_call_name(label, place, self._scope.identity, self._loop.id)
+        if own != (stored := first_call_name(label, place, *self._home)):
+            self._scope.run.replay.journal.decisions.keep[digest_of(own)] = stored
+        return await self._loop.call(label, place, body, ONE_ATTEMPT, may_suspend=True, **options)
 
     def _add_to_history(self, asked: _Asked, step: str) -> None:
         """An earlier release doesn't say where in its task an interrupt was, so the calls on the way there pass."""
