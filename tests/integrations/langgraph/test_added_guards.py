@@ -110,17 +110,13 @@ def test_a_call_continues_if_it_has_its_approval_or_needs_none(old, new, answers
     assert len(world.bank) == 1
 
 
-def test_an_added_approval_for_each_call_is_asked_once_the_run_may_continue():
+def test_an_added_approval_for_each_call_is_asked():
     if "interrupt_mode" not in inspect.signature(middleware.HumanInTheLoopMiddleware).parameters:
         pytest.skip("this version of LangChain has only one mode")
 
     async def then(client, run, check):
         assert check.is_safe
-        assert (await is_held(run)).divergence.new_call == "interrupt"  # The call had begun to wait for its permit.
-        await run.resolve("repeat")
         await answer_next(client, run, {"type": "reject"})
-        assert (await is_held(run)).divergence.stored_call == "tool/pay"
-        await run.resolve("repeat", hold=(await run.info()).hold)
         await run.result(timeout_s=60)
 
     after_deploy([], [asking("pay", interrupt_mode="per_call")], then)

@@ -1,7 +1,7 @@
 """Which errors of a graph's own code get another attempt, and what its checks may miss in that attempt."""
 
 import signal
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from langchain_core.language_models import FakeListChatModel
@@ -12,11 +12,12 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import interrupt
 
 import tallystick
-from tallystick.integrations.langgraph import graph_tools, run_graph
+from tallystick.integrations.langgraph import run_graph
 from tests.integrations.changed_checks import after_kill_in_tool
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.langgraph.forks import run_program
-from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.integrations.loop_checks import PROGRAM, execute, held, replayed
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -55,11 +56,11 @@ def test_only_retry_on_lets_another_attempt_overrule_a_refusal(error, options, o
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_a_task_that_no_longer_calls_its_tool_leaves_a_warning(is_refused):
+def test_a_task_that_no_longer_calls_its_tool_is_held(is_refused):
     @tool
     async def pay() -> str:
         """Pay, and lose the connection at the first call."""
-        calls.append(1)
+        calls.append(tallystick.current_run().effect_key)
         if len(calls) == 1:
             raise ConnectionError
         return "paid"
@@ -72,22 +73,12 @@ def test_a_task_that_no_longer_calls_its_tool_leaves_a_warning(is_refused):
         await run_graph(agent, graph_of(guarded), HI)
 
     calls = []
-    execute(body, retries=1)
-    assert ["had begun tool/pay" in each for each in PROGRAM["warnings"]] == [True] * is_refused
+    with held("missing_call") if is_refused else nullcontext():
+        execute(body, retries=1)
 
 
-@pytest.mark.parametrize(
-    ("refused", "calls_with_ids", "dropped"),
-    [
-        ("b", 3, "pay"),
-        ("a", 3, "mail"),
-        ("c", 3, "pay"),
-        ("", 3, ""),
-        ("bc", 1, "pay"),  # Past its limit, the note still has the tools of the calls.
-        ("", 1, ""),
-    ],
-)
-def test_so_it_does_if_its_other_calls_are_made_again(refused, calls_with_ids, dropped, monkeypatch):
+@pytest.mark.parametrize("refused", ["a", "b", ""])
+def test_so_it_is_if_its_other_calls_are_made_again(refused):
     @tool
     async def mail() -> str:
         """Send the receipt."""
@@ -110,13 +101,12 @@ def test_so_it_does_if_its_other_calls_are_made_again(refused, calls_with_ids, d
         reply = AIMessage("", tool_calls=[{"id": id_, "name": name, "args": args} for id_, name, args in calls])
         await run_graph(agent, graph_of(ToolNode([mail, pay], awrap_tool_call=guard)), {"messages": [reply]})
 
-    monkeypatch.setattr(graph_tools, "NOTED_EFFECTS", calls_with_ids)
     errors = [ConnectionError()]
-    execute(body, retries=1)
-    assert [f"had begun tool/{dropped}" in each for each in PROGRAM["warnings"]] == [True] * bool(dropped)
+    with held("missing_call") if refused else nullcontext():
+        execute(body, retries=1)
 
 
-def test_so_it_does_after_a_kill_at_the_start_of_that_tool():
+def test_so_it_is_after_a_kill_at_the_start_of_that_tool():
     async def turn(agent, pay, *, rejects):
         async def guarded(_state):
             if not rejects:
@@ -124,11 +114,7 @@ def test_so_it_does_after_a_kill_at_the_start_of_that_tool():
 
         await run_graph(agent, graph_of(guarded), HI)
 
-    async def warnings_of(run):
-        await run.result(timeout_s=60)
-        return (await run.info()).warnings
-
-    assert ["had begun tool/pay" in each for each in after_kill_in_tool(turn, warnings_of)] == [True]
+    assert after_kill_in_tool(turn, is_held).divergence.stored_call == "tool/pay"
 
 
 KILLED_ON_A_THREAD = """
@@ -138,7 +124,7 @@ import tallystick
 from tallystick.integrations.langgraph import graph_tasks, run_graph
 from tests.integrations.langgraph.test_node_retries import HI, graph_of
 
-graph_tasks._THREAD_WAITS_S = 60  # A busy machine may need more than a second for the write.
+graph_tasks.THREAD_WAITS_S = 60  # A busy machine may need more than a second for the write.
 
 @tool
 def pay() -> str:
@@ -155,18 +141,20 @@ async def turn(agent):
 
 async def main():
     async with tallystick.connect(sys.argv[1]) as client:
-        await client.agent("ann").run(turn)
-        print((await client.agent("ann").get_run((await anext(client.runs())).id).info()).warnings, flush=True)
+        try:
+            await client.agent("ann").run(turn)
+        except tallystick.Conflict:
+            print((await anext(client.runs())).divergence.stored_call, flush=True)
 
 asyncio.run(main())
 """
 
 
 @pytest.mark.long
-def test_so_it_does_for_a_tool_on_a_thread(tmp_path):
+def test_so_it_is_for_a_tool_on_a_thread(tmp_path):
     assert run_program(KILLED_ON_A_THREAD, str(tmp_path), "allows") == (-signal.SIGKILL, "")
     code, output = run_program(KILLED_ON_A_THREAD, str(tmp_path), "refuses")
-    assert (code, output.count("had begun tool/pay")) == (0, 1)
+    assert (code, output.splitlines()[-1]) == (0, "tool/pay")
 
 
 def test_a_verdict_on_an_earlier_reply_is_not_used():

@@ -14,7 +14,7 @@ from langgraph.types import RetryPolicy, interrupt
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, aonce, once, run_graph
 from tallystick.runs.pitfalls import warn_once
-from tests.integrations.deploys import code, is_held
+from tests.integrations.deploys import code, is_held, look_up
 from tests.integrations.durable_scenario import INPUT_TOKENS, pay, simulate, world
 from tests.integrations.langgraph.graphs import thread
 from tests.integrations.langgraph.test_run_graph import (
@@ -166,13 +166,6 @@ def test_a_graph_that_is_inserted_before_a_stored_one_is_held_until_it_is_declar
     version = 0
     simulate(scenario)
     assert [*world.bank.values()] == [9]
-
-
-@tallystick.step(attempts=1)
-async def look_up(order):
-    if order in code.missing:
-        raise ConnectionError
-    return order
 
 
 def test_a_retry_makes_a_new_turn_between_two_stored_ones():

@@ -115,13 +115,21 @@ class TaskJournal:
         if (entry := part.entry) is None or entry.is_stored or not entry.is_certain:
             return None
         if self._has_history(entry.call.caller.scope) and not self._history.find(entry.call.name):
-            return partial(self._admit, entry, part.request)
-        self._store(entry, part.request)
+            return partial(self._admit, part, entry)
+        entry.has_turn = True
+        self.store_if_begun(part)
         return None
 
-    async def _admit(self, entry: Entry, request: str) -> None:
+    async def _admit(self, part: Part, entry: Entry) -> None:
         await self._turn(entry.call)
-        self._store(entry, request)
+        entry.has_turn = True
+        self.store_if_begun(part)
+
+    def store_if_begun(self, part: Part) -> None:
+        """Store the entry of a part once it has had its turn, and has its permit if it needs one."""
+        lacks_permit = part.is_call and part.retry.limit and not part.is_admitted
+        if (entry := part.entry) and entry.has_turn and not (entry.is_stored or lacks_permit):
+            self._store(entry, part.request)
 
     async def _turn(self, call: Call) -> None:
         if not (self._history.find(call.name) or self._is_in_old_history(call.caller.scope)):

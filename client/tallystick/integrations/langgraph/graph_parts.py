@@ -31,6 +31,7 @@ class Entry:
 
     call: Call
     is_certain: bool
+    has_turn: bool = False
     is_stored: bool = False
 
 

@@ -680,6 +680,9 @@ class GraphTasks(BaseCallbackHandler):
     def _start_with_permit(self, run_id: UUID, part: Part) -> None:
         self._check_budget(run_id, part)
         self._admit(part)
+        if part.entry:
+            self._journal.store_if_begun(part)
+            write_notes_soon(self._root.scope)
 
     def _check_budget(self, run_id: UUID, part: Part) -> None:
         """Refuse a part that would keep spending. That also ends the tasks around it if their code catches it."""
