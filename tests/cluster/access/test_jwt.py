@@ -69,6 +69,7 @@ async def test_a_removed_key_ends_the_open_connections_of_its_tokens(tmp_path):
     key, file = SigningKey("one"), tmp_path / "keys.json"
     file.write_bytes(key_set(key))
     async with node(tmp_path, file) as cluster, cluster.connect_with(key.sign()) as client:
+        await cluster.set_rules(grant("oidc:ann", ["read", "write"], "*"))
         start = await client.agent("a").append(ops.set("/n", 1))
         await client.agent("a").append(ops.set("/n", 2))
         events = client.watch(after=start.revision)
@@ -93,6 +94,7 @@ async def test_a_watch_outlives_its_short_lived_tokens(tmp_path):
         return len(made) >= 3
 
     async with node(tmp_path, tmp_path / "keys.json") as cluster, cluster.connect_with(mint) as client:
+        await cluster.set_rules(grant("oidc:ann", ["read", "write"], "*"))
         start = await client.agent("a").append(ops.set("/n", 1))
         events = client.watch(after=start.revision)
         waiting = asyncio.ensure_future(anext(events))
