@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import itertools
 import logging
 import threading
@@ -195,6 +196,8 @@ class Backups:
             time_unix_ms=begun_unix_ms,
             version=__version__,
             members=members.node_ids or tuple(sorted(member.node_id for member in self._config.members)),
+            # A digest, since the description is readable without a key, and effect keys are derived from this id.
+            origin=hashlib.sha256(b"origin" + members.effects_id).hexdigest()[:16] if members.effects_id else "",
         )
 
 

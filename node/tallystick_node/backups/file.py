@@ -1,6 +1,6 @@
 """The backup file: a tar archive that `tar` and `sha256sum -c` can read too.
 
-    backup.json    format, cluster id, node, revision, time, version, members
+    backup.json    format, cluster id, node, revision, time, version, members, origin
     contexts.db    the documents as an SQLite database; missing if the node had none
     state.db       everything else
     SHA256SUMS     checksums of the other files; comes last, so a truncated backup lacks it
@@ -55,6 +55,7 @@ class BackupInfo:
         version: version of Tallystick that created it.
         members: node ids of the cluster at that time.
         data_key: of the databases; None if they are plain.
+        origin: differs between clusters that were formed under the same id. It is empty in backups of 0.4.0 and older.
     """
 
     cluster_id: str
@@ -65,6 +66,12 @@ class BackupInfo:
     version: str
     members: tuple[str, ...]
     data_key: WrappedKey | None = field(default=None, repr=False)
+    origin: str = ""
+
+    def supersedes(self, other: BackupInfo) -> bool:
+        """Return whether this backup continues the history of the other one, so that it can take its place."""
+        is_same_history = (self.cluster_id, self.group) == (other.cluster_id, other.group)
+        return is_same_history and other.origin in {"", self.origin} and self.position >= other.position
 
 
 def write_backup(info: BackupInfo, files: Mapping[str, Path], data_key: DataKey | None = None) -> Iterator[bytes]:
@@ -224,6 +231,7 @@ def _decode_info(path: Path, data: bytes) -> BackupInfo:
             version=str(found["version"]),
             members=tuple(map(str, found["members"])),
             data_key=WrappedKey.from_json(found["data_key"]) if found["format"] == ENCRYPTED_FORMAT else None,
+            origin=str(found.get("origin", "")),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise BackupDamagedError(path, f"{INFO_NAME} has no {error}") from error

@@ -2,6 +2,9 @@
 
 The time in a name is when the backup began, by cluster time. Ages are compared by it, so that a wrong clock on the
 machine that removes old backups removes none too early.
+
+A later backup need not be a better one, since a cluster that has lost its disks starts empty under its old id. So a
+backup is removed, or passed over by a restore, only in favor of one that supersedes it (`BackupInfo.supersedes`).
 """
 
 from __future__ import annotations
@@ -11,20 +14,22 @@ import hashlib
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from tallystick_node.backups.file import BackupInfo
+from tallystick_node.backups.file import BackupInfo, read_info
 from tallystick_node.config.values import S3Location
 from tallystick_node.services.retention.archive.s3 import open_client
-from tallystick_node.storage.errors import StorageError
+from tallystick_node.storage.errors import BackupDamagedError, StorageError
 from tallystick_node.storage.files import RealFiles
 
 _TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
 _READ_BYTES: Final = 1024 * 1024
+_HEAD_BYTES: Final = 64 * 1024
+"""The start of a backup that is downloaded to read its description."""
 _NAME: Final = re.compile(r"(?P<cluster>.+)-(?P<time>[0-9]{8}T[0-9]{6}Z)\.tar")
 
 
@@ -73,27 +78,55 @@ class BackupRepository(ABC):
     def remove(self, name: BackupName) -> None:
         """Remove a backup."""
 
-    def remove_older(self, newest: BackupName, max_age_s: int) -> list[str]:
-        """Remove backups of the same cluster that are `max_age_s` older than `newest`. Return their locations."""
-        oldest = newest.time - timedelta(seconds=max_age_s)
-        old = [name for name in self.names() if name.cluster_id == newest.cluster_id and name.time < oldest]
-        for name in old:
-            self.remove(name)
-        return [self.location(name) for name in old]
+    @abstractmethod
+    def info(self, name: BackupName) -> BackupInfo:
+        """Return the description of a backup. Raises as `read_info`."""
+
+    def remove_older(self, newest: BackupInfo, max_age_s: int) -> tuple[list[str], list[str]]:
+        """Remove the backups that `newest` supersedes, if they are `max_age_s` older.
+
+        Returns:
+            The locations of the removed backups, and a sentence for each one of the cluster that stays despite its age.
+        """
+        oldest = BackupName.of(newest).time - timedelta(seconds=max_age_s)
+        removed, kept = [], []
+        for name in self.names():
+            if name.cluster_id != newest.cluster_id or name.time >= oldest:
+                continue
+            try:
+                info = self.info(name)
+            except (StorageError, OSError) as error:
+                kept.append(str(error))
+                continue
+            if newest.supersedes(info):
+                self.remove(name)
+                removed.append(self.location(name))
+            else:
+                kept.append(f"{self.location(name)} has data that the new backup lacks")
+        return removed, kept
 
     def newest(self) -> BackupName:
         """Return the newest backup.
 
         Raises:
-            StorageError: there is none, or there are backups of several clusters.
+            StorageError: there is none, there are backups of several clusters, or the newest lacks data of another.
         """
-        last = {name.cluster_id: name for name in self.names()}
+        names = self.names()
+        last = {name.cluster_id: name for name in names}
         if not last:
             raise StorageError(f"there are no backups in {self}")
         if len(last) > 1:
             choices = ", ".join(self.location(name) for name in last.values())
             raise StorageError(f"{self} has backups of several clusters: name one of {choices}")
-        return next(iter(last.values()))
+        newest = self.info(names[-1])
+        for name in reversed(names[:-1]):
+            with suppress(BackupDamagedError):  # It could not be restored anyway.
+                if not newest.supersedes(self.info(name)):
+                    raise StorageError(
+                        f"{self.location(name)} has data that the newest backup, {self.location(names[-1])}, lacks: "
+                        "name the one to restore"
+                    )
+        return names[-1]
 
 
 class BackupFolder(BackupRepository):
@@ -121,6 +154,10 @@ class BackupFolder(BackupRepository):
     def remove(self, name: BackupName) -> None:
         """Remove a backup."""
         (self._folder / str(name)).unlink(missing_ok=True)
+
+    def info(self, name: BackupName) -> BackupInfo:
+        """Return the description of a backup."""
+        return read_info(self._folder / str(name))
 
 
 class BackupBucket(BackupRepository):
@@ -157,6 +194,15 @@ class BackupBucket(BackupRepository):
         """Remove a backup."""
         with _convert_errors(f"cannot remove {self.location(name)}"):
             self._client.delete_object(Bucket=self._location.bucket, Key=self._key(str(name)))
+
+    def info(self, name: BackupName) -> BackupInfo:
+        """Return the description of a backup, without downloading the rest."""
+        with _convert_errors(f"cannot read {self.location(name)}"):
+            answer = self._client.get_object(
+                Bucket=self._location.bucket, Key=self._key(str(name)), Range=f"bytes=0-{_HEAD_BYTES - 1}"
+            )
+            with closing(answer["Body"]) as body:
+                return read_info(Path(str(name)), body.read(_HEAD_BYTES))
 
     def _key(self, name: str) -> str:
         return f"{self._location.prefix}/{name}" if self._location.prefix else name

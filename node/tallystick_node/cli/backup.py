@@ -36,10 +36,11 @@ from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import read_duration
 from tallystick_node.storage.encryption.errors import NoKeyError
 from tallystick_node.storage.encryption.master_keys import MasterKey
-from tallystick_node.storage.errors import StorageError
+from tallystick_node.storage.errors import BackupDamagedError, StorageError
 from tallystick_node.storage.files import RealFiles
 
 _REPORT_EVERY_BYTES = 16 * 1024 * 1024
+_AFTER_A_LOSS = "If the cluster has lost its data, restore that backup. Otherwise move it away or remove it yourself."
 _WITHOUT_MAJORITY = (
     "If the majority is lost for good: stop one of the remaining nodes and run `tallystick "
     "restore` with its data folder."
@@ -48,7 +49,7 @@ _WITHOUT_MAJORITY = (
 
 @click.command("backup")
 @click.argument("target", type=click.Path(), metavar="FILE|FOLDER|s3://BUCKET/PREFIX")
-@click.option("--overwrite", is_flag=True, help="Overwrite the file if it exists.")
+@click.option("--overwrite", is_flag=True, help="Overwrite the file, unless it has data that the cluster has lost.")
 @click.option("--check/--no-check", default=True, help="Verify the backup afterwards. Needs as much free space again.")
 @click.option("--no-documents", is_flag=True, help="Leave out shared documents, if no node has contexts enabled.")
 @click.option("--require-encryption", is_flag=True, help="Take the backup only from an encrypted node.")
@@ -77,7 +78,8 @@ def backup(
     `tallystick restore` creates a new cluster from it.
 
     If you name an existing FOLDER or a bucket, the file is named after the cluster and the time, such as
-    prod-20260131T120000Z.tar. A backup for a bucket is written to TMPDIR first.
+    prod-20260131T120000Z.tar. A backup for a bucket is written to TMPDIR first. An old backup is never removed if it
+    has data that the new one lacks, or can't be read; the command then keeps both and fails.
 
     An encrypted node verifies and encrypts its backup itself, so this command needs no key.
 
@@ -106,6 +108,7 @@ def backup(
                 name = BackupName.of(info)
                 if repository is None:
                     _refuse_existing(file, overwrite=overwrite)
+                    _refuse_loss(file, info)
                     partial.replace(file)
                     RealFiles().sync_folder(file.parent)
                 else:
@@ -121,7 +124,7 @@ def backup(
                 str(error), storage_exit_code(error), "No backup was written. Retry with another node."
             ) from error
     if repository is not None and max_age_s:
-        removed = _remove_older(repository, name, max_age_s)
+        removed = _remove_older(repository, info, max_age_s)
     location = target if repository is None else repository.location(name)
     show(location, info, size_bytes, removed if max_age_s else None, as_json=connection.as_json)
 
@@ -201,12 +204,27 @@ def _work_file(target: str, repository: BackupRepository | None) -> Iterator[Pat
             yield Path(folder) / "backup"
 
 
-def _remove_older(repository: BackupRepository, name: BackupName, max_age_s: int) -> list[str]:
+def _remove_older(repository: BackupRepository, info: BackupInfo, max_age_s: int) -> list[str]:
+    location = repository.location(BackupName.of(info))
     try:
-        return repository.remove_older(name, max_age_s)
+        removed, kept = repository.remove_older(info, max_age_s)
     except (StorageError, OSError) as error:
-        message = f"{repository.location(name)} is complete, but older backups could not be removed: {error}"
+        message = f"{location} is complete, but older backups could not be removed: {error}"
         raise CliError(message, ExitCode.REFUSED) from error
+    if kept:
+        message = f"{location} is complete, but {len(kept)} of the old backups had to stay: {kept[-1]}"
+        raise CliError(message, ExitCode.REFUSED, _AFTER_A_LOSS)
+    return removed
+
+
+def _refuse_loss(file: Path, new: BackupInfo) -> None:
+    """Refuse to overwrite a backup of the same cluster that the new one does not supersede."""
+    try:
+        old = read_info(file)
+    except FileNotFoundError, BackupDamagedError:
+        return
+    if old.cluster_id == new.cluster_id and not new.supersedes(old):
+        raise CliError(f"{file} has data that the new backup lacks, so it stays", ExitCode.REFUSED, _AFTER_A_LOSS)
 
 
 def _check_partial(path: Path) -> BackupInfo:

@@ -112,8 +112,9 @@ async def test_backups_on_a_schedule_replace_old_ones_and_the_newest_is_restored
         refused = await tallystick(*words, "-e", cluster.endpoint("a"), check=False)
         assert (refused.returncode, backups.exists()) == (1, False)
         backups.mkdir()
-        for left in ("prod-20200131T120000Z.tar", "other-20200131T120000Z.tar", "backup.partial", "notes.txt"):
+        for left in ("other-20200131T120000Z.tar", "backup.partial", "notes.txt"):
             (backups / left).write_text("left from before")
+        await tallystick("backup", backups / "prod-20200131T120000Z.tar", "-e", cluster.endpoint("a"))
         await client.agent("x").append(ops.set("/n", 1))
         first = json.loads((await tallystick(*words, "-e", cluster.endpoint("a"))).stdout)
         assert first["removed"] == [str(backups / "prod-20200131T120000Z.tar")]
@@ -126,6 +127,27 @@ async def test_backups_on_a_schedule_replace_old_ones_and_the_newest_is_restored
     assert names == {"notes.txt", Path(first["file"]).name, Path(second["file"]).name}
     async with await restored(tmp_path / "new", backups, "a") as new, new.connect() as client:
         assert (await client.agent("x").read()).state == {"n": 2}
+
+
+async def test_a_node_that_came_back_empty_replaces_no_backup_even_after_more_writes(tmp_path: Path) -> None:
+    good = tmp_path / "backups" / "prod-20200131T120000Z.tar"
+    good.parent.mkdir()
+    for folder, writes in (("lost", 1), ("empty", 5)):
+        async with (
+            Cluster(tmp_path / folder, node_ids=["a"], cluster_id="prod", contexts=False) as cluster,
+            cluster.connect() as client,
+        ):
+            for number in range(writes):
+                await client.agent(folder).append(ops.set("/n", number))
+            at = ("-e", cluster.endpoint("a"))
+            if folder == "lost":
+                await tallystick("backup", good, *at)
+                content = good.read_bytes()
+                continue
+            for words in ((good.parent, "--remove-older-than=1d"), (good, "--overwrite")):
+                refused = await tallystick("backup", *words, *at, check=False)
+                assert (refused.returncode, good.read_bytes()) == (1, content)
+    assert len(list(good.parent.iterdir())) == 2
 
 
 @pytest.mark.long

@@ -6,14 +6,16 @@ import base64
 import hashlib
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import boto3
 import pytest
 from moto.server import ThreadedMotoServer
 
-from tallystick_node.backups.file import BackupInfo
+from tallystick_node.backups.file import BackupInfo, write_backup
 from tallystick_node.backups.repository import BackupBucket, BackupFolder, BackupName, BackupRepository, download
 from tallystick_node.config.parsers import read_s3_location
 from tallystick_node.config.values import S3Location
@@ -54,9 +56,16 @@ def name(day: int, cluster_id: str = "prod") -> BackupName:
     return BackupName(datetime(2026, 1, day, 12, tzinfo=UTC), cluster_id)
 
 
-def add(repository: BackupRepository, tmp_path: Path, *names: BackupName) -> None:
+def info_of(backup: BackupName, **changes: Any) -> BackupInfo:
+    """Describes a cluster that grows by ten positions a day."""
+    unix_ms = int(backup.time.timestamp() * 1000)
+    info = BackupInfo(backup.cluster_id, "a", 1, 10 * backup.time.day, unix_ms, "0.5.0", ("a",), origin="first")
+    return replace(info, **changes)
+
+
+def add(repository: BackupRepository, tmp_path: Path, *names: BackupName, **changes: Any) -> None:
     for each in names:
-        (tmp_path / "made").write_bytes(str(each).encode())
+        (tmp_path / "made").write_bytes(b"".join(write_backup(info_of(each, **changes), {})))
         repository.add(tmp_path / "made", each)
 
 
@@ -74,11 +83,37 @@ def test_only_backups_of_the_cluster_that_are_older_are_removed(repository: Back
     add(repository, tmp_path, *others, name(1), name(2), name(3), name(9))
     newest = name(10)
     add(repository, tmp_path, newest)
-    assert repository.remove_older(newest, 8 * DAY_S) == [repository.location(name(1))]
+    assert repository.remove_older(info_of(newest), 8 * DAY_S) == ([repository.location(name(1))], [])
     assert repository.names() == sorted([*others, name(2), name(3), name(9), newest])
-    assert repository.remove_older(newest, DAY_S) == [repository.location(each) for each in (name(2), name(3))]
-    assert repository.remove_older(newest, 1) == [repository.location(name(9))]
+    assert repository.remove_older(info_of(newest), DAY_S) == ([repository.location(name(day)) for day in (2, 3)], [])
+    assert repository.remove_older(info_of(newest), 1) == ([repository.location(name(9))], [])
     assert repository.names() == [*others, newest]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [{"position": 3}, {"origin": "second"}, {"origin": ""}, {"group": 2}], ids=str)
+def test_a_backup_with_data_that_the_newest_lacks_is_neither_removed_nor_passed_over(
+    repository: BackupRepository, tmp_path: Path, changes: dict[str, Any]
+) -> None:
+    add(repository, tmp_path, name(1))
+    add(repository, tmp_path, name(9), **changes)
+    removed, kept = repository.remove_older(info_of(name(9), **changes), DAY_S)
+    assert (removed, len(kept), repository.names()) == ([], 1, [name(1), name(9)])
+    with pytest.raises(StorageError, match=str(name(1))):
+        repository.newest()
+
+
+@pytest.mark.slow
+def test_an_unreadable_backup_stays_and_one_without_an_origin_goes(
+    repository: BackupRepository, tmp_path: Path
+) -> None:
+    (tmp_path / "made").write_text("no archive")
+    repository.add(tmp_path / "made", name(1))
+    add(repository, tmp_path, name(2), origin="")
+    add(repository, tmp_path, name(9))
+    assert repository.newest() == name(9)
+    removed, kept = repository.remove_older(info_of(name(9)), DAY_S)
+    assert (removed, len(kept), repository.names()) == ([repository.location(name(2))], 1, [name(1), name(9)])
 
 
 @pytest.mark.slow
@@ -101,7 +136,7 @@ def test_the_location_in_a_bucket_is_enough_to_read_a_backup(store: str, tmp_pat
     found = read_s3_location(bucket.location(name(1)))
     assert (found.prefix, found.endpoint, found.region) == ("prod-20260101T120000Z.tar", store, "us-east-1")
     download(found, tmp_path / "copy")
-    assert (tmp_path / "copy").read_bytes() == b"prod-20260101T120000Z.tar"
+    assert (tmp_path / "copy").read_bytes() == b"".join(write_backup(info_of(name(1)), {}))
 
 
 @pytest.mark.long(keep=1)
