@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import math
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -50,6 +51,8 @@ class FolderEndpoint(Endpoint):
         self._socket = socket_name(keys.key)
         self._lock: LockFile | None = None
         self._starting: asyncio.Task[None] | None = None
+        self._first_start_ends_s = math.inf
+        """Until then, waiting for the node does not use up the time limits of calls."""
         self._early = early
         if early is not None:
             early.node.detach()
@@ -71,21 +74,29 @@ class FolderEndpoint(Endpoint):
 
     async def start(self, timeout_s: float | None = None) -> None:
         """Start the node if none runs. If it takes longer, later calls wait for the same start. Raises as `connect`."""
+        begun_s = self._runtime.clock()
+        self._first_start_ends_s = min(self._first_start_ends_s, begun_s + START_S)
         if self._starting is None:
             self._starting = asyncio.create_task(self._start())
             self._starting.add_done_callback(_mark_retrieved)
         starting = self._starting
         await asyncio.wait((starting,), timeout=timeout_s)
         if not starting.done():
-            raise AttemptError(
-                Failure(Unavailable(f"the node of {self._folder} is still starting", advice=SILENT_FOLDER))
-            )
+            starts = Unavailable(f"the node of {self._folder} is still starting", advice=SILENT_FOLDER)
+            waited_s = self._runtime.clock() - begun_s if begun_s < self._first_start_ends_s else 0.0
+            raise AttemptError(Failure(starts, start_wait_s=waited_s))
         if self._starting is starting:  # another call may have begun the next start
             self._starting = None
         try:
             starting.result()
         except TallystickError as error:
             raise AttemptError(Failure(error, stops=error.reason is not Reason.UNREACHABLE)) from error
+
+    async def wait_first_start(self) -> None:
+        """Wait until the node answers for the first time, cannot start, or has used up `START_S`."""
+        if (left_s := min(START_S, self._first_start_ends_s - self._runtime.clock())) > 0:
+            with suppress(AttemptError):
+                await self.start(left_s)
 
     def unreachable(self) -> Unavailable:
         """Return the error for a failed `connect`."""
@@ -135,6 +146,7 @@ class FolderEndpoint(Endpoint):
         try:
             while not await self._try_start():  # noqa: ASYNC110 - it waits for other processes
                 await asyncio.sleep(_POLL_S)
+            self._first_start_ends_s = -math.inf
             self._drop_early()
         except OSError as error:
             raise unusable(self._folder, error) from error

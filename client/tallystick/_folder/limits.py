@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 START_S: Final = 60.0
-"""Time that the node gets to start, and the one before it to end. Calls that wait for it have timeouts of their own."""
+"""Time that the node gets to start, and the one before it to end. Timeouts don't include a client's first wait."""
 
 END_S: Final = 5.0
 """How long the last client waits for the node to end when it is closed."""

@@ -226,6 +226,12 @@ class Calls:
         if not connected:
             raise AttemptError(Failure(endpoint.unreachable()))
 
+    async def wait_first_start(self) -> None:
+        """Wait for the node of a folder to start. It comes before a time limit that is not that of a `Retry`."""
+        self.use_loop()
+        for endpoint in self.endpoints.all():
+            await endpoint.wait_first_start()
+
     def use_loop(self) -> None:
         """Drop the connections if the event loop on which they were opened has ended.
 

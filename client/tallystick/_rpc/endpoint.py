@@ -182,6 +182,9 @@ class Endpoint:
     async def start(self) -> None:
         """Start the node if this endpoint does so, and wait for it: a time limit for its answer begins afterwards."""
 
+    async def wait_first_start(self) -> None:
+        """Wait for the start that no time limit includes, if this endpoint starts its node. Calls report a failure."""
+
     async def connect(self, timeout_s: float) -> bool:
         """Wait until a call can be sent. Return False if the endpoint cannot be reached within this time."""
         if self._certificates is not None:

@@ -68,6 +68,7 @@ class Failure:
         retry_after_s: the pause that the node requests, or 0.
         stops: no retry can succeed, whatever the error: the node of a folder cannot start.
         has_other_token: the token was refused, and the next attempt may have another one. Set by `Calls.failed`.
+        start_wait_s: time that the attempt waited for the node of a folder to start. The deadline moves by as much.
     """
 
     error: TallystickError
@@ -75,6 +76,7 @@ class Failure:
     retry_after_s: float = 0.0
     stops: bool = False
     has_other_token: bool = False
+    start_wait_s: float = 0.0
 
     @property
     def is_final(self) -> bool:
@@ -134,6 +136,9 @@ class Retry:
         Raises:
             TallystickError: there is no next attempt: the failure is final, or the deadline would pass.
         """
+        if failure.start_wait_s:
+            self.deadline_s += failure.start_wait_s
+            return 0.0
         self._maybe_applied |= failure.maybe_applied
         if isinstance(failure.error, Corrupt):
             self._damage = failure.error

@@ -465,6 +465,8 @@ class Context:
 
     async def _wait_opened(self, *, is_held: bool) -> None:
         limit_s = OFFLINE_AFTER_S if is_held else self._timeout_s
+        if not is_held:
+            await self._calls.wait_first_start()
         try:
             async with asyncio.timeout(limit_s):
                 await self._state.until(lambda: self._link.status.has_caught_up)
