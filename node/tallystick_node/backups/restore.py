@@ -33,6 +33,7 @@ from tallystick_node.backups.keys import RestoreKeys, restore_keys
 from tallystick_node.consensus.entries import UnreadableEntryError
 from tallystick_node.consensus.members import EFFECTS_ID_BYTES, FIRST_GROUP, Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
+from tallystick_node.contexts.documents.lost_database import check_not_lost
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS_NAME
 from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME as DOCUMENTS_FOLDER
 from tallystick_node.core.access import SetAccess
@@ -409,6 +410,7 @@ def _copy_data_folder(source: Path, folder: Path, data_keys: DataKeys | None) ->
         StorageError: the folder is damaged or incomplete, or waits for a copy of the state from another node.
     """
     check_not_quarantined(source)
+    check_not_lost(source / DOCUMENTS_FOLDER)
     with _lock_source(source):
         shutil.copytree(source / JOURNAL_NAME, folder / JOURNAL_NAME)
         for name in (STATE_NAME, NEXT_NAME):

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from tallystick.errors import Reason
@@ -146,7 +146,7 @@ class Proposals:
         return RaftMessage(term=term, forward=Forward(proposals=items))
 
     def admit_forwarded(
-        self, peer_id: str, forward: Forward, *, is_leader: bool, accepts_writes: bool
+        self, peer_id: str, forward: Forward, *, is_leader: bool, has_space_for: Callable[[bytes], bool]
     ) -> dict[Reason, list[bytes]]:
         """Queue the proposals that a follower has forwarded. Return the ids of the refused ones, by reason."""
         refused: dict[Reason, list[bytes]] = {}
@@ -156,7 +156,7 @@ class Proposals:
                 refused.setdefault(Reason.TOO_LARGE, []).append(item.id)
             elif not is_leader:
                 refused.setdefault(Reason.NO_LEADER, []).append(item.id)
-            elif item.command and not accepts_writes:
+            elif not has_space_for(item.command):
                 refused.setdefault(Reason.DISK_FULL, []).append(item.id)
             elif not self.admit(Proposal(item.id, item.command, peer_id, change, item.time_unix_ms)):
                 refused.setdefault(Reason.OVERLOADED, []).append(item.id)

@@ -279,6 +279,11 @@ class RaftCore(PatchedSyncObj):
         return self._raft_log.is_unused
 
     @property
+    def is_empty(self) -> bool:
+        """Whether the log has no entry of any leader: the cluster is new, or this member has lost its data."""
+        return self._raft_log[-1][2] == 0
+
+    @property
     def is_settled(self) -> bool:
         """On a leader: whether its members and an entry of its own term are committed, so that members may change."""
         return self.has_committed_in_term and self._raft_log.members_index <= self.commit_index
@@ -579,7 +584,10 @@ class RaftCore(PatchedSyncObj):
         if self._votes.pre_vote_term != self.term + 1:
             return
         self._votes.pre_votes.add(peer_id)
-        if self._members.is_majority((self._node_id, *self._votes.pre_votes)):
+        granted = {self._node_id, *self._votes.pre_votes}
+        # An empty member may have lost its disk, and so may a majority. Only empty members grant it a pre-vote, so with
+        # those of all voters it knows that none has data.
+        if granted.issuperset(self._members.voter_ids) if self.is_empty else self._members.is_majority(granted):
             self._grant_election(handed_over=False)
 
     # Members. `member_changes.py` checks their changes (fault 15 of pysyncobj).

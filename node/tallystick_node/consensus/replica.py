@@ -151,6 +151,9 @@ class Replica[Result]:
         self._proposed_s = 0.0
         self._proposed_count = 0
         self._accepts_writes = True
+        self.may_use_reserve: Callable[[bytes], bool] | None = None
+        """Set while the disk's reserve is in use. It says whether a command is accepted without `accepts_writes`."""
+        self._last_index_at_start = journal.last_index
         self._transfer: _LeadershipTransfer | None = None
         self._read = LocalRead(rng.getrandbits(48))
         self._lease = None if lease_clock is None else ReadLease(lease_clock)
@@ -250,14 +253,18 @@ class Replica[Result]:
     def compact(self) -> None:
         """Remove journal entries that the state database has synced.
 
-        Entries that slow members lack are kept while the journal is at most `journal_kept_bytes` large.
+        Entries that slow members lack are kept while the journal is at most `journal_kept_bytes` large. While the
+        disk's reserve is in use, no others are kept.
         """
         # keep the entry before the first one to be sent, too: pysyncobj needs its term
-        index = min(self._machine.durable_index, self._journal.last_index - self._tuning.journal_tail_entries)
+        tail_entries = self._tuning.journal_tail_entries if self.may_use_reserve is None else 0
+        index = min(self._machine.durable_index, self._journal.last_index - tail_entries)
         if self._journal.size_bytes <= self._tuning.journal_kept_bytes:
             index = min(index, self.raft.slowest_index)
         if index >= self._journal.first_index:
             self._journal.compact_to(index)
+        if self.may_use_reserve is not None and self._journal.first_index <= index == self._journal.last_index:
+            self._journal.start_segment()  # so that the next call can remove the one that is being written
 
     def restart(self) -> None:
         """Continue from the state of an installed snapshot. Call it between two cycles.
@@ -316,7 +323,7 @@ class Replica[Result]:
         """
         if len(command) > MAX_COMMAND_BYTES:
             raise ValueError(f"the command has {len(command)} bytes; the maximum is {MAX_COMMAND_BYTES}")
-        if command and not self._accepts_writes:
+        if not self._has_space_for(command):
             self._outcomes.append((proposal_id, Refused(Reason.DISK_FULL)))
             return
         now_ms = 0 if self._time is None else self._time.unix_ms()
@@ -476,7 +483,7 @@ class Replica[Result]:
 
     @property
     def accepts_writes(self) -> bool:
-        """False while the disk is nearly full: then commands are refused, forwarded ones too."""
+        """False while the disk is nearly full: then commands are refused, forwarded ones too (`may_use_reserve`)."""
         return self._accepts_writes
 
     @accepts_writes.setter
@@ -492,6 +499,21 @@ class Replica[Result]:
         lease, raft = self._usable_lease, self.raft
         is_applied = self._machine.applied_index >= raft.commit_index
         return lease is not None and is_applied and lease.holds(raft.term, raft.members)
+
+    @property
+    def has_applied_all_acknowledged(self) -> bool:
+        """Whether no write can have been acknowledged that is not applied here, without asking anybody.
+
+        The only member acknowledges a write after it has applied it. Earlier processes and members acknowledged only
+        entries from before its start, or from before it became the only member.
+        """
+        alone_since = max(self._last_index_at_start, self.raft.members_index)
+        return self.members.node_ids == (self.node_id,) and self._machine.applied_index >= alone_since
+
+    def _has_space_for(self, command: bytes) -> bool:
+        return (
+            self._accepts_writes or not command or (self.may_use_reserve is not None and self.may_use_reserve(command))
+        )
 
     # Messages.
 
@@ -552,7 +574,7 @@ class Replica[Result]:
 
     def _queue_forwarded(self, peer_id: str, forward: Forward) -> None:
         refused = self._proposals.admit_forwarded(
-            peer_id, forward, is_leader=self.raft.is_leader, accepts_writes=self._accepts_writes
+            peer_id, forward, is_leader=self.raft.is_leader, has_space_for=self._has_space_for
         )
         for reason, ids in refused.items():
             self._refuse_forwarded(peer_id, ids, reason)

@@ -47,7 +47,7 @@ _SWEEP_EVERY_S: Final = 0.05
 _REFUSALS: Final = {
     Reason.NO_LEADER: "the leader changed; the command was not applied",
     Reason.OVERLOADED: "too many commands are waiting for a majority; retry",
-    Reason.DISK_FULL: "the disk is full, or nearly: the node refuses writes and still serves reads",
+    Reason.DISK_FULL: "the disk is full, or nearly: the node refuses writes until there is space again",
     Reason.MEMBER_NOT_FOUND: "the cluster does not have this member",
     Reason.MEMBER_EXISTS: "the cluster already has this member",
 }
@@ -155,6 +155,11 @@ class Runner[Result]:
         """Whether reads may use the state of this node; see `Replica.may_be_read`."""
         return self._replica.may_be_read
 
+    def check_not_empty(self) -> None:
+        """Raise NoLeader if no leader has ever reached this node. Its empty state may then stand for a lost one."""
+        if self._replica.raft.is_empty:
+            raise _no_leader(self._replica)
+
     async def change_members(self, kind: MemberChange.Kind.ValueType, member: Member, timeout_s: float) -> Members:
         """Add, promote, remove or replace a member, and return the members as this node then knows them.
 
@@ -196,6 +201,7 @@ class Runner[Result]:
 
         Raises:
             NoLeader: no leader was confirmed in time. Another node may have a connection to it.
+            Overloaded: the disk is full, so that this node cannot follow the others.
             Unavailable: this node is stopping.
         """
         if self._stopping:
@@ -206,12 +212,16 @@ class Runner[Result]:
         deadline_s = self._clock() + timeout_s
         try:
             while not self._reader.done():
+                if self.full_disk.part is not None:  # the cycle that would confirm the read waits for space
+                    if self._replica.has_applied_all_acknowledged:
+                        return
+                    raise self._unavailable_error()
                 left_s = min(deadline_s - self._clock(), LEADER_WAIT_S)
                 if left_s <= 0:
                     raise NoLeader("no majority confirmed the leader for this read in time")
                 await asyncio.wait((self._reader,), timeout=left_s)
-                if not self._reader.done() and not self._replica.has_leader:
-                    raise NoLeader("no leader: no majority is reachable, or an election is in progress")
+                if not self._reader.done() and not self._replica.has_leader and self.full_disk.part is None:
+                    raise _no_leader(self._replica)
             self._reader.result()
         finally:
             self._replica.end_read()
@@ -479,7 +489,7 @@ class _PendingCallers[Result]:
         now_s = self._clock()
         for proposal_id, waiter in list(self._waiting.items()):
             if now_s >= waiter.leader_deadline_s and self._replica.give_up(proposal_id, only_queued=True):
-                self._fail(proposal_id, NoLeader("no leader: no majority is reachable, or an election is in progress"))
+                self._fail(proposal_id, _no_leader(self._replica))
             elif now_s >= waiter.deadline_s:
                 self._replica.give_up(proposal_id)
                 self._fail(proposal_id, Undecided("no majority acknowledged this in time"))
@@ -496,6 +506,12 @@ class _PendingCallers[Result]:
         waiter = self._waiting.pop(proposal_id, None)
         if waiter is not None and not waiter.future.done():
             waiter.future.set_exception(error)
+
+
+def _no_leader(replica: Replica[Any]) -> NoLeader:
+    if replica.raft.is_empty:
+        return NoLeader("no leader: this node is empty, and a cluster forms only if all members answer and are empty")
+    return NoLeader("no leader: no majority is reachable, or an election is in progress")
 
 
 def _is_small(flush: Flush) -> bool:

@@ -95,7 +95,7 @@ class ContextRuntime:
         self.documents: Documents = NoDocuments()
         if self._is_held:
             folder = config.data_folder / FOLDER_NAME
-            self.documents = host.open_documents(folder, has_peers=len(config.members) > 1)
+            self.documents = host.open_documents(folder, has_peers=cluster.voters() != {config.node_id})
             if config.peer_address is None:
                 self.documents = StartedOnDemand(self.documents)
         node_id, voters = config.node_id, cluster.voters

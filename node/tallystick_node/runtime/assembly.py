@@ -44,6 +44,7 @@ from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.consensus.sync_thread import TimedSyncs
 from tallystick_node.consensus.tuning import Tuning
+from tallystick_node.contexts.documents.lost_database import check_not_lost, mark_created
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME, FOLDER_NAME
 from tallystick_node.contexts.on_demand import ContextsOnDemand
 from tallystick_node.feed.feed import Feed
@@ -118,6 +119,7 @@ class NodeParts:
         self.database = data.database
         self.access = ActiveRules(config.access_admins)
         self._build_consensus(tuning)
+        self._check_contexts()
         self._build_guard()
         self._build_tasks()
         self._build_links(on_removed)
@@ -173,6 +175,13 @@ class NodeParts:
         )
         log_class, self._interceptors = _tracing(config)
         self._log = log_class(self.runner, self.replica, self._applier, self.time, self._fail)
+
+    def _check_contexts(self) -> None:
+        """Refuse to start without the only copy of the contexts. Other voters would send theirs."""
+        folder = self._config.data_folder / FOLDER_NAME
+        if self._config.contexts and self.replica.members.voter_ids == (self._config.node_id,):
+            check_not_lost(folder)
+        mark_created(folder)
 
     def _build_guard(self) -> None:
         self.audit = open_audit(self._config)

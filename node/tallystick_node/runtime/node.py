@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
@@ -39,6 +40,7 @@ from tallystick_node.peers.node_tls import NodeTLS
 from tallystick_node.peers.refusals import OtherMethods
 from tallystick_node.runtime.assembly import NodeParts
 from tallystick_node.runtime.data_folder import PLAIN, DataFolder, Encryption, open_data, root_cause
+from tallystick_node.runtime.disk_reserve import follow_free_space
 from tallystick_node.storage.errors import DiskFailedError, DiskFullError, StorageError
 from tallystick_node.storage.quarantine import check_not_quarantined, quarantine
 
@@ -51,6 +53,8 @@ _TRANSFER_S: Final = 2.0
 _CHECKPOINT_EVERY_S: Final = 2.0
 _CHECK_EVERY_S: Final = 0.5
 """Interval between checks of free disk space, clocks and leadership."""
+_LOG_MISSING_S: Final = 10.0
+"""Time after which a node that is still empty logs what it waits for."""
 
 
 class Removed(StorageError):
@@ -66,6 +70,7 @@ class Node:
         self._config = config
         self._host = host
         self._stopping = asyncio.Event()
+        self._log_missing_at_s = host.clock() + _LOG_MISSING_S
         self._fatal: asyncio.Future[NoReturn] = asyncio.get_running_loop().create_future()
         """Fails with an error that other parts than consensus report and that must stop the node."""
         self._parts = NodeParts(config, host, tuning, data, self._fail, self._stop_if_removed, founders)
@@ -295,7 +300,8 @@ class Node:
         while True:
             free_bytes = self._host.files.free_bytes(self._config.data_folder)
             self._parts.time.log_alarms()
-            self._parts.replica.accepts_writes = free_bytes >= self._config.disk_reserve_bytes
+            follow_free_space(self._parts.replica, self._parts.database, free_bytes, self._config.disk_reserve_bytes)
+            self._log_missing_members()
             await self._parts.clients.set_serving(self._parts.status.is_serving())
             self._parts.certificates.log_new_alarms()
             self._parts.plain_members.look()
@@ -303,6 +309,19 @@ class Node:
             self._parts.directory.check_removals(self._parts.replica.decided_members)
             self._parts.directory.check_strangers()
             await periodic.sleep(_CHECK_EVERY_S)
+
+    def _log_missing_members(self) -> None:
+        if self._host.clock() < self._log_missing_at_s:
+            return
+        self._log_missing_at_s = math.inf
+        replica = self._parts.replica
+        if replica.raft.is_empty and replica.members.is_voter(replica.node_id):
+            unreachable = sorted(set(replica.members.voter_ids) - replica.status().connected - {replica.node_id})
+            log.warning(
+                "this node is empty, and forms a cluster only once all members answer and are empty too. Start the "
+                "missing ones; if this node should have data, check that its volume is mounted",
+                extra={"event": "cluster_not_formed", "unreachable": unreachable},
+            )
 
 
 def tuning_of(config: NodeConfig) -> Tuning:

@@ -255,6 +255,8 @@ class ReplicatedLog:
             _recheck()
         elif read_from.consistency is Consistency.SESSION:
             await self.reach(read_from.position, read_from.timeout_s)
+        if not self.position:
+            self._runner.check_not_empty()
 
     async def catch_up(self, timeout_s: float) -> None:
         """Wait until this node has applied every acknowledged write. Raises as `ready`."""

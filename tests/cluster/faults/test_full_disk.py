@@ -6,6 +6,7 @@ Each node's data folder is a small tmpfs of its own, filled up by a file.
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -73,6 +74,45 @@ async def test_writes_are_refused_before_the_disk_is_full_and_come_back(
         await client.agent("x").append(ops.set("/n", 3), timeout_s=NOTICE_S)
         assert not await _alarmed(cluster, await cluster.wait_for_leader())
         await cluster.wait_equal()
+
+
+async def test_the_only_node_is_read_while_a_write_waits_for_space(tmp_path: Path, disks: Mapping[str, Path]) -> None:
+    flags = ["--disk-reserve-bytes=0"]
+    async with (
+        Cluster(tmp_path, node_ids=["a"], contexts=False, data_folders=disks, flags=flags) as cluster,
+        cluster.connect(timeout_s=NOTICE_S) as client,
+    ):
+        await client.agent("x").append(ops.set("/n", 1))
+        fill(disks["a"])
+        with pytest.raises(Undecided):
+            await client.agent("y").append(ops.set("/text", os.urandom(400_000).hex()), timeout_s=3.0)
+        await eventually(lambda: _alarmed(cluster, "a"), within_s=NOTICE_S, what="the node raises the alarm")
+        assert await client.agent("x").get_state() == {"n": 1}
+        free(disks["a"])
+        await client.agent("x").append(ops.set("/n", 2))
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("remedy", ["delete", "compact"])
+async def test_a_store_that_has_filled_its_disk_makes_room_by_itself(
+    tmp_path: Path, disks: Mapping[str, Path], remedy: str
+) -> None:
+    flags = [f"--disk-reserve-bytes={DISK_BYTES * 2 // 3}"]
+    async with (
+        Cluster(tmp_path, node_ids=["a"], contexts=False, data_folders=disks, flags=flags) as cluster,
+        cluster.connect(timeout_s=3 * NOTICE_S) as client,
+    ):
+        agent = client.agent("chatty")
+
+        async def is_full() -> bool:
+            with contextlib.suppress(Unavailable, Undecided):
+                await agent.append(ops.set("/page", os.urandom(50_000).hex()), timeout_s=1.0)
+            return await _alarmed(cluster, "a")
+
+        await eventually(is_full, within_s=3 * NOTICE_S, what="the store fills its disk")
+        await getattr(agent, remedy)()
+        await client.agent("x").append(ops.set("/n", 1))
+        assert not await _alarmed(cluster, "a")
 
 
 @pytest.mark.long(keep=1)

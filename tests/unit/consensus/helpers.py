@@ -154,7 +154,7 @@ class Member:
         """Elects it, with the votes of these peers; returns what it sent as a leader."""
         self.settle()
         self.wait(self.raft.next_deadline_s - self.clock.now_s + 0.01)
-        for voter in voters:
+        for voter in self.peers if self.raft.is_empty else voters:
             grant = RaftMessage(term=self.raft.term)
             grant.pre_vote_reply.asked_term = self.raft.term + 1
             self.receive(voter, grant)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.consensus.helpers import TUNING, Member, append, bodies
+from tests.unit.consensus.helpers import TUNING, Group, Member, append, bodies
 
 SHORT_S = TUNING.election_min_s / 10
 
@@ -28,6 +28,29 @@ def test_it_asks_again_soon_while_nobody_answers() -> None:
     member = Member("bc")
     assert _asks(member) == 2
     assert len(bodies(member.wait(TUNING.heartbeat_s), "pre_vote_request")) == 2
+
+
+def test_a_new_cluster_needs_all_members_and_a_majority_afterwards() -> None:
+    group = Group("abc")
+    group.cut = {"c"}
+    group.wait(5 * TUNING.election_max_s)
+    assert [member.raft.term for member in group.members.values()] == [0, 0, 0]
+    group.cut = set()
+    first = group.elect().replica.node_id
+    group.cut = {first}
+    group.wait(5 * TUNING.election_max_s)
+    assert set(group.leaders()) - {first}
+
+
+def test_an_empty_majority_does_not_outvote_a_member_with_data() -> None:
+    group = Group("abc")
+    group.elect()
+    had = group.members["c"].log()
+    for name, peers in (("a", "bc"), ("b", "ac")):
+        group.members[name] = Member(peers, name=name, clock=group.clock)
+    group.wait(5 * TUNING.election_max_s)
+    assert group.leaders() == ["c"]
+    assert group.members["a"].log()[: len(had)] == had
 
 
 def test_the_others_wait_for_it() -> None:

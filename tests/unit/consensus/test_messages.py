@@ -34,7 +34,7 @@ def _leads_by_one_voter(replica_class: type[Replica[bytes]]) -> bool:
     member = Member("bcde", replica_class=replica_class)
     member.settle()
     member.wait(2.0)
-    for voter in "bc":
+    for voter in "bcde":
         grant = RaftMessage()
         grant.pre_vote_reply.asked_term = 1
         member.receive(voter, grant)

@@ -170,8 +170,8 @@ def test_a_grant_that_cannot_be_used_is_void() -> None:
     member.wait(1.1)
     grant = RaftMessage()
     grant.pre_vote_reply.asked_term = 1
-    member.receive("b", grant)
     for peer in "bc":
+        member.receive(peer, grant)
         member.replica.peer_disconnected(peer)
     member.settle()
     assert member.replica.next_deadline_s > member.clock.now_s

@@ -42,15 +42,13 @@ def old_cluster(names: str = "abc") -> Group:
 
 
 def test_a_new_cluster_begins_with_the_newest_version() -> None:
-    group = Group("abc", versions=dict.fromkeys("abc", NEWEST_VERSION))
-    group.cut.add("c")  # it has yet to start, and nobody waits for it
+    group = Group("abc", versions=dict.fromkeys("ab", NEWEST_VERSION))  # nobody waits to learn the version of c
     write(group)
     leader = group.elect()
     no_op, first, second = leader.machine.entries[:3]
     assert (no_op.commands, no_op.members) == ((), None)
     assert first.members is not None
     assert second.commands == (b"x",)
-    group.cut.clear()
     group.wait(4.0)
     assert set(used(group).values()) == {(NEWEST_VERSION, FIRST_GROUP)}
 

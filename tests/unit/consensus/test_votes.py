@@ -31,8 +31,8 @@ def test_a_vote_counts_once_also_after_the_candidate_has_asked_again() -> None:
     member = Member("bcde")
     member.settle()
     _wait_for_deadline(member)
-    member.receive("b", _granted(0))
-    member.receive("c", _granted(0))
+    for peer in "bcde":
+        member.receive(peer, _granted(0))
     member.settle()
     vote = RaftMessage(term=member.raft.term, vote_reply=VoteReply())
     member.receive("b", vote)
@@ -48,15 +48,15 @@ def test_a_vote_counts_once_also_after_the_next_grant() -> None:
     member = Member("bcde")
     member.settle()
     _wait_for_deadline(member)
-    member.receive("b", _granted(0), _granted(0))
-    member.receive("c", _granted(0))
+    for peer in "bbcde":
+        member.receive(peer, _granted(0))
     member.settle()
     vote = RaftMessage(term=1, vote_reply=VoteReply())
     member.receive("b", vote)
     member.settle()
     _wait_for_deadline(member)
-    member.receive("b", _granted(1))
-    member.receive("c", _granted(1))
+    for peer in "bcde":
+        member.receive(peer, _granted(1))
     member.receive("b", vote)
     member.settle()
     assert not member.raft.is_leader

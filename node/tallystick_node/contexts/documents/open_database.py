@@ -23,11 +23,10 @@ from tallystick._os.private_files import open_private
 from tallystick._os.system import sync_file, sync_folder
 from tallystick_node.contexts.documents.database import DocumentDatabase, RowDamagedError
 from tallystick_node.contexts.documents.digest_ranges import DigestRanges
+from tallystick_node.contexts.documents.lost_database import BESIDE_NAME, mark_created
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME
 from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError
-
-BESIDE_NAME: Final = "contexts.opening"
 
 _NAME_BYTES: Final = 8
 
@@ -96,6 +95,7 @@ def _open_rows(folder: Path, random_bytes: Callable[[int], bytes]) -> tuple[Docu
             rows.raise_floor(_FLOOR + int.from_bytes(random_bytes(_FLOOR_BYTES), "big"))
             rows.commit()
         name = assign_log_name(rows, folder, random_bytes)
+        mark_created(folder)
         opened = True
     finally:
         if not opened:

@@ -50,6 +50,9 @@ class AgreeingRunner:
     async def propose(self, data: bytes, _timeout_s: float) -> Outcomes:
         return self.apply(data)
 
+    def check_not_empty(self) -> None:
+        pass
+
     def read_under_lease(self):
         return False
 
