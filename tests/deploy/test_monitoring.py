@@ -18,9 +18,8 @@ import yaml
 from tallystick import Unavailable, connect
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually
-from tests.cluster.harness.access import AccessCluster, grant
 from tests.cluster.harness.backup import tallystick
-from tests.cluster.harness.cluster import client_tls
+from tests.cluster.harness.cluster import Cluster, client_tls
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy" / "prometheus"
@@ -75,7 +74,8 @@ def queries() -> Iterator[str]:
     """All queries, changed so that they have a result whenever their series exist and match."""
     for rule in RULES.values():
         query = re.sub(r" (==|<|>) ", r" \1 bool ", rule).replace("offset 1m", "offset 1s")
-        yield query.replace("waits_.+", "off").replace("log|off", "none")  # These nodes have no key and no rules.
+        # These nodes have no key. They have their first rules, unless the one with the full disk leads.
+        yield query.replace("waits_.+", "off").replace("log|off", "enforce|none")
     for panel in DASHBOARD["panels"]:
         for target in panel["targets"]:
             query = target["expr"].removesuffix(" or vector(0)")
@@ -93,8 +93,8 @@ async def test_every_query_has_data_and_real_faults_meet_their_rules(tmp_path: P
     flags = {node_id: [f"--http-address={address}"] for node_id, address in http.items()}
     flags["c"].append(f"--disk-reserve-bytes={1 << 50}")
     with prometheus(certs, server, list(http.values())):
-        async with AccessCluster(tmp_path, node_flags=flags, contexts=False) as cluster:
-            await cluster.set_rules(grant("prometheus", "status"))
+        admins = ("client", "prometheus")  # A grant is a write, which the node with the full disk may refuse.
+        async with Cluster(tmp_path / "nodes", certs=certs, admins=admins, node_flags=flags, contexts=False) as cluster:
             # These need a run, which cannot be started while the node with the full disk may be the leader.
             of_workflows = {
                 each for each in queries() if re.search(r"tallystick_(\w+_run(s|_seconds)|\w*workers)", each)
