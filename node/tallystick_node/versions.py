@@ -18,6 +18,8 @@ class Since(enum.IntEnum):
 
     EXACT_LATE_EDITS = 9
     """No node applies a late edit of a context by position, whichever client has sent it."""
+    STATE_FORMAT_7 = 9
+    """Copies of the state database, for other nodes and for backups, can have format 7."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

@@ -268,7 +268,7 @@ _EVENTS: Final[Mapping[str, Converter[Any, Event]]] = {
 }
 
 EVENT_VERSION: Final = 3
-"""Version of the events and operations that this client reads. New kinds raise it; see `api/event_versions.py`."""
+"""Version of the events and operations that this client reads. Nodes of 0.4.0 send it no newer kinds."""
 READS: Final = (("tallystick-event-version", str(EVENT_VERSION)),)
 """Metadata for calls whose answers contain events or operations."""
 

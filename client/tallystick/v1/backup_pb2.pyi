@@ -29,7 +29,7 @@ class BackupRequest(_message.Message):
     reads_encrypted: _builtins.bool
     """The caller knows format 2 of the file, in which an encrypted node sends it. That node refuses other callers."""
     encrypted_only: _builtins.bool
-    """A node that is not encrypted answers UNAVAILABLE. Older nodes ignore this: check the format of the file too."""
+    """A node that is not encrypted answers UNAVAILABLE."""
     without_check: _builtins.bool
     """An encrypted node doesn't verify every row of its copies before it sends them."""
     def __init__(

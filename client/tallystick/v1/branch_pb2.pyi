@@ -425,7 +425,7 @@ class FindMergeBaseResponse(_message.Message):
     OTHER_MERGED_FIELD_NUMBER: _builtins.int
     TAKEN_BACK_FIELD_NUMBER: _builtins.int
     records_merges: _builtins.bool
-    """all nodes support `Mutation.merged`, so it may be set"""
+    """always true; clients of 0.4.0 read it"""
     since: _builtins.int
     """the target's seq at the last merge between the two, in either direction"""
     other_since: _builtins.int

@@ -108,8 +108,7 @@ class BranchServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CopyAgent(self, request, context):
-        """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically. Refused
-        as BEHIND until all nodes support it.
+        """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

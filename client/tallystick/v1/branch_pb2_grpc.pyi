@@ -45,9 +45,7 @@ class BranchServiceStub:
     FindMergeBase: _grpc.UnaryUnaryMultiCallable[_branch_pb2.FindMergeBaseRequest, _branch_pb2.FindMergeBaseResponse]
     """Finds the newest common ancestors of two branches, following merges, like `git merge-base --all`."""
     CopyAgent: _grpc.UnaryUnaryMultiCallable[_branch_pb2.CopyAgentRequest, _branch_pb2.CopyAgentResponse]
-    """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically. Refused
-    as BEHIND until all nodes support it.
-    """
+    """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically."""
 
 @_typing.type_check_only
 class BranchServiceAsyncStub(BranchServiceStub):
@@ -66,9 +64,7 @@ class BranchServiceAsyncStub(BranchServiceStub):
     FindMergeBase: _aio.UnaryUnaryMultiCallable[_branch_pb2.FindMergeBaseRequest, _branch_pb2.FindMergeBaseResponse]  # type: ignore[assignment]
     """Finds the newest common ancestors of two branches, following merges, like `git merge-base --all`."""
     CopyAgent: _aio.UnaryUnaryMultiCallable[_branch_pb2.CopyAgentRequest, _branch_pb2.CopyAgentResponse]  # type: ignore[assignment]
-    """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically. Refused
-    as BEHIND until all nodes support it.
-    """
+    """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically."""
 
 class BranchServiceServicer(metaclass=_abc_1.ABCMeta):
     """A branch is a log that starts at a point of another log of the same agent and shares its history. Read and write it
@@ -120,8 +116,6 @@ class BranchServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _branch_pb2.CopyAgentRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_branch_pb2.CopyAgentResponse, _abc.Awaitable[_branch_pb2.CopyAgentResponse]]:
-        """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically. Refused
-        as BEHIND until all nodes support it.
-        """
+        """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically."""
 
 def add_BranchServiceServicer_to_server(servicer: BranchServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

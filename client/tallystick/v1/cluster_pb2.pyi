@@ -362,11 +362,9 @@ class StatusResponse(_message.Message):
     clock_offset_ms: _builtins.int
     """how far this node's clock is ahead of cluster time; negative: behind"""
     cluster_version: _builtins.int
-    """The newest minor peer version that every member supports; 0: the node predates this field."""
+    """The newest minor peer version that every member supports."""
     encryption: _builtins.str
-    """Encryption of the data folder: "off", "on" or "waits_for_disk_space".
-    Empty: the node predates this field.
-    """
+    """Encryption of the data folder: "off", "on" or "waits_for_disk_space"."""
     access_mode: _builtins.str
     """Mode of the access rules that this node has applied: "off", "log" or "enforce". Empty: there are none."""
     requires_encryption: _builtins.bool

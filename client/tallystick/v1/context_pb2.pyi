@@ -281,7 +281,7 @@ class DescribeContextResponse(_message.Message):
     TAKES_KEYS_FIELD_NUMBER: _builtins.int
     subscribers: _builtins.int
     takes_keys: _builtins.bool
-    """every node honours `idempotency_key` and `may_repeat` in the requests below"""
+    """always true; clients of 0.4.0 read it"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -597,7 +597,7 @@ Global___SyncOpen: _TypeAlias = SyncOpen  # noqa: Y015
 @_typing.final
 class SyncUpdate(_message.Message):
     """With the writer id 0 and the cause "resent", `update` is a fragment of edits of any writers that the cluster has lost.
-    An empty fragment completes them, and is the only one that is acknowledged. Older nodes refuse such messages.
+    An empty fragment completes them, and is the only one that is acknowledged.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -718,7 +718,7 @@ class SyncOpened(_message.Message):
     CURSOR_FIELD_NUMBER: _builtins.int
     TAKES_DRAWN_WRITERS_FIELD_NUMBER: _builtins.int
     takes_drawn_writers: _builtins.bool
-    """all nodes accept random writer ids, from 2^36 up to 2^41"""
+    """always true; clients of 0.4.0 read it"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ErasureServiceStub:
-    """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4.
+    """Removes an agent's data from the files of all nodes.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class ErasureServiceStub:
 
 
 class ErasureServiceServicer:
-    """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4.
+    """Removes an agent's data from the files of all nodes.
     """
 
     def EraseAgent(self, request, context):
@@ -88,7 +88,7 @@ def add_ErasureServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ErasureService:
-    """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4.
+    """Removes an agent's data from the files of all nodes.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ErasureServiceStub:
-    """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4."""
+    """Removes an agent's data from the files of all nodes."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -42,7 +42,7 @@ class ErasureServiceStub:
 
 @_typing.type_check_only
 class ErasureServiceAsyncStub(ErasureServiceStub):
-    """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4."""
+    """Removes an agent's data from the files of all nodes."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     EraseAgent: _aio.UnaryUnaryMultiCallable[_erasure_pb2.EraseAgentRequest, _erasure_pb2.EraseAgentResponse]  # type: ignore[assignment]
@@ -53,7 +53,7 @@ class ErasureServiceAsyncStub(ErasureServiceStub):
     """Whether the node that answers has cleaned its files. Ask each member."""
 
 class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Removes an agent's data from the files of all nodes. Refused as BEHIND until all members have version 4."""
+    """Removes an agent's data from the files of all nodes."""
 
     @_abc_1.abstractmethod
     def EraseAgent(

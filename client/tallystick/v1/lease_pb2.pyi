@@ -188,19 +188,17 @@ class AcquireLeaseResponse(_message.Message):
     EFFECT_SEED_FIELD_NUMBER: _builtins.int
     replayed: _builtins.bool
     may_defer_begins: _builtins.bool
-    """all nodes support `begins` and `releases_lease` of EndStepRequest"""
+    """always true; clients of 0.4.0 read it"""
     effect_seed: _builtins.str
     """A client derives idempotency keys from this without a request. It stays the same until the agent is deleted, also
-    in a restored cluster. It is empty at older nodes.
+    in a restored cluster.
     """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def lease(self) -> Global___LeaseInfo: ...
     @_builtins.property
-    def run_start(self) -> Global___RunStart:
-        """absent at older nodes"""
-
+    def run_start(self) -> Global___RunStart: ...
     def __init__(
         self,
         *,
@@ -245,7 +243,7 @@ class RunStart(_message.Message):
     have stored only such steps.
     """
     has_no_lasting_steps: _builtins.bool
-    """the log has no such step. Older nodes set neither field."""
+    """the log has no such step."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunStep]:
         """The steps with `run_prefix` by name, up to the first one that has ended a run."""

@@ -26,8 +26,7 @@ if _version_not_supported:
 
 
 class ReadServiceStub:
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
-    of the first three methods can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints.
     """
 
     def __init__(self, channel):
@@ -64,8 +63,7 @@ class ReadServiceStub:
 
 
 class ReadServiceServicer:
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
-    of the first three methods can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints.
     """
 
     def ReadStates(self, request, context):
@@ -141,8 +139,7 @@ def add_ReadServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReadService:
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
-    of the first three methods can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints.
     """
 
     @staticmethod

@@ -27,9 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ReadServiceStub:
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
-    of the first three methods can be computed from `StateService`.
-    """
+    """Reads of parts of states, of many states, and of selected checkpoints."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -50,9 +48,7 @@ class ReadServiceStub:
 
 @_typing.type_check_only
 class ReadServiceAsyncStub(ReadServiceStub):
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
-    of the first three methods can be computed from `StateService`.
-    """
+    """Reads of parts of states, of many states, and of selected checkpoints."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ReadStates: _aio.UnaryUnaryMultiCallable[_reads_pb2.ReadStatesRequest, _reads_pb2.ReadStatesResponse]  # type: ignore[assignment]
@@ -69,9 +65,7 @@ class ReadServiceAsyncStub(ReadServiceStub):
     """Summarizes a range of a log, in a response whose size does not depend on the range."""
 
 class ReadServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
-    of the first three methods can be computed from `StateService`.
-    """
+    """Reads of parts of states, of many states, and of selected checkpoints."""
 
     @_abc_1.abstractmethod
     def ReadStates(

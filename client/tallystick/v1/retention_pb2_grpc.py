@@ -114,14 +114,13 @@ class RetentionServiceServicer:
 
     def CompactLog(self, request, context):
         """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive.
-        Refused as BEHIND until all nodes support it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteCheckpoints(self, request, context):
-        """Deletes checkpoints of one log, all or none, also pinned ones. Refused as BEHIND until all nodes support it.
+        """Deletes checkpoints of one log, all or none, also pinned ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,11 +44,9 @@ class RetentionServiceStub:
     """Makes the leader run its periodic retention now. Returns when the run has finished."""
     PinCheckpoint: _grpc.UnaryUnaryMultiCallable[_retention_pb2.PinCheckpointRequest, _retention_pb2.PinCheckpointResponse]
     CompactLog: _grpc.UnaryUnaryMultiCallable[_retention_pb2.CompactLogRequest, _retention_pb2.CompactLogResponse]
-    """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive.
-    Refused as BEHIND until all nodes support it.
-    """
+    """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive."""
     DeleteCheckpoints: _grpc.UnaryUnaryMultiCallable[_retention_pb2.DeleteCheckpointsRequest, _retention_pb2.DeleteCheckpointsResponse]
-    """Deletes checkpoints of one log, all or none, also pinned ones. Refused as BEHIND until all nodes support it."""
+    """Deletes checkpoints of one log, all or none, also pinned ones."""
 
 @_typing.type_check_only
 class RetentionServiceAsyncStub(RetentionServiceStub):
@@ -66,11 +64,9 @@ class RetentionServiceAsyncStub(RetentionServiceStub):
     """Makes the leader run its periodic retention now. Returns when the run has finished."""
     PinCheckpoint: _aio.UnaryUnaryMultiCallable[_retention_pb2.PinCheckpointRequest, _retention_pb2.PinCheckpointResponse]  # type: ignore[assignment]
     CompactLog: _aio.UnaryUnaryMultiCallable[_retention_pb2.CompactLogRequest, _retention_pb2.CompactLogResponse]  # type: ignore[assignment]
-    """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive.
-    Refused as BEHIND until all nodes support it.
-    """
+    """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive."""
     DeleteCheckpoints: _aio.UnaryUnaryMultiCallable[_retention_pb2.DeleteCheckpointsRequest, _retention_pb2.DeleteCheckpointsResponse]  # type: ignore[assignment]
-    """Deletes checkpoints of one log, all or none, also pinned ones. Refused as BEHIND until all nodes support it."""
+    """Deletes checkpoints of one log, all or none, also pinned ones."""
 
 class RetentionServiceServicer(metaclass=_abc_1.ABCMeta):
     """Retention limits the history that a namespace keeps. Compaction removes the oldest mutations of a log, and keeps the
@@ -121,9 +117,7 @@ class RetentionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _retention_pb2.CompactLogRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_retention_pb2.CompactLogResponse, _abc.Awaitable[_retention_pb2.CompactLogResponse]]:
-        """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive.
-        Refused as BEHIND until all nodes support it.
-        """
+        """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive."""
 
     @_abc_1.abstractmethod
     def DeleteCheckpoints(
@@ -131,6 +125,6 @@ class RetentionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _retention_pb2.DeleteCheckpointsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_retention_pb2.DeleteCheckpointsResponse, _abc.Awaitable[_retention_pb2.DeleteCheckpointsResponse]]:
-        """Deletes checkpoints of one log, all or none, also pinned ones. Refused as BEHIND until all nodes support it."""
+        """Deletes checkpoints of one log, all or none, also pinned ones."""
 
 def add_RetentionServiceServicer_to_server(servicer: RetentionServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -329,9 +329,7 @@ class AppendRequest(_message.Message):
     """Fencing token of the writer's lease. 0 means no lease, which is refused as StaleOwner while the lease is held."""
     actor: _builtins.str
     expected_hash: _builtins.bytes
-    """Refused as Conflict unless the hash of the log's last mutation begins with these bytes. Older nodes ignore it, so
-    look at `ReadResponse.can_expect_hash` first.
-    """
+    """Refused as Conflict unless the hash of the log's last mutation begins with these bytes."""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     @_builtins.property
@@ -340,9 +338,7 @@ class AppendRequest(_message.Message):
     def mutations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mutation]: ...
     @_builtins.property
     def checkpoint(self) -> Global___CheckpointRequest:
-        """Taken after the mutations, atomically with them. It uses the append's agent, key, expected_seq, epoch and actor.
-        Ignored until all nodes support it; the response then has no checkpoint.
-        """
+        """Taken after the mutations, atomically with them. It uses the append's agent, key, expected_seq, epoch and actor."""
 
     def __init__(
         self,
@@ -1349,7 +1345,7 @@ class ListAgentsRequest(_message.Message):
     newest_first: _builtins.bool
     """order by the newest event instead of by name; `after` must be empty"""
     asker_prefix: _builtins.str
-    """For a listing of questions: the node may leave out those of agents without this prefix. Older nodes ignore it."""
+    """For a listing of questions: the node may leave out those of agents without this prefix."""
     @_builtins.property
     def options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -1442,7 +1438,7 @@ class ListAgentsResponse(_message.Message):
     IS_NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     is_newest_first: _builtins.bool
-    """older nodes ignore `newest_first`, and leave this false"""
+    """repeats `newest_first` of the request"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property

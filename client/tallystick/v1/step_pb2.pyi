@@ -180,9 +180,7 @@ class BeginStepRequest(_message.Message):
     that much earlier than its mutation.
     """
     call: _builtins.bytes
-    """Older nodes ignore the next fields: set them only if AcquireLeaseResponse had `may_defer_begins`.
-    JSON text. If the attempt begins, an event of the kind tallystick.call with this payload is appended before it.
-    """
+    """JSON text. If the attempt begins, an event of the kind tallystick.call with this payload is appended before it."""
     expected_seq: _builtins.int
     """if the attempt would begin: refused as Conflict unless the log ends here"""
     @_builtins.property
@@ -230,7 +228,7 @@ class BeginStepResponse(_message.Message):
     """this request began the attempt"""
     replayed: _builtins.bool
     may_change_state: _builtins.bool
-    """all nodes support CompleteStep"""
+    """always true; clients of 0.4.0 read it"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -279,9 +277,7 @@ class EndStepRequest(_message.Message):
     epoch: _builtins.int
     actor: _builtins.str
     begins: _builtins.bool
-    """Older nodes ignore the next fields: set them only if AcquireLeaseResponse had `may_defer_begins`.
-    Begin the step in the same commit, unless it has begun. Only for attempt 1 of a step that is safe to repeat.
-    """
+    """Begin the step in the same commit, unless it has begun. Only for attempt 1 of a step that is safe to repeat."""
     elapsed_ms: _builtins.int
     """with `begins`: as in BeginStepRequest"""
     releases_lease: _builtins.bool
@@ -503,7 +499,7 @@ class ListStepsRequest(_message.Message):
     def options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
     def lasting(self) -> Global___LastingSteps:
-        """Each of the next two selects the steps in place of `after`, and without results. Older nodes ignore them."""
+        """Each of the next two selects the steps in place of `after`, and without results."""
 
     @_builtins.property
     def first_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

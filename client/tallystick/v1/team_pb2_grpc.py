@@ -100,21 +100,21 @@ class TeamServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransactAndDelete(self, request, context):
-        """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it.
+        """A transaction that also deletes agents, or only that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteTeam(self, request, context):
-        """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it.
+        """Deletes the agents with a name prefix, as many as one command may.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindIdleAgents(self, request, context):
-        """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it.
+        """Says which agents with a name prefix are idle, in pages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,11 +38,11 @@ class TeamServiceStub:
     in its metadata.
     """
     TransactAndDelete: _grpc.UnaryUnaryMultiCallable[_team_pb2.TransactAndDeleteRequest, _team_pb2.TransactAndDeleteResponse]
-    """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
+    """A transaction that also deletes agents, or only that."""
     DeleteTeam: _grpc.UnaryUnaryMultiCallable[_team_pb2.DeleteTeamRequest, _team_pb2.DeleteTeamResponse]
-    """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
+    """Deletes the agents with a name prefix, as many as one command may."""
     FindIdleAgents: _grpc.UnaryUnaryMultiCallable[_team_pb2.FindIdleAgentsRequest, _team_pb2.FindIdleAgentsResponse]
-    """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it."""
+    """Says which agents with a name prefix are idle, in pages."""
     DeleteIdleAgents: _grpc.UnaryUnaryMultiCallable[_team_pb2.DeleteIdleAgentsRequest, _team_pb2.DeleteTeamResponse]
     """Deletes those of the named agents that are still idle, as many as one command may."""
     TakeTeamCheckpoint: _grpc.UnaryUnaryMultiCallable[_team_pb2.TakeTeamCheckpointRequest, _team_pb2.TakeTeamCheckpointResponse]
@@ -64,11 +64,11 @@ class TeamServiceAsyncStub(TeamServiceStub):
     in its metadata.
     """
     TransactAndDelete: _aio.UnaryUnaryMultiCallable[_team_pb2.TransactAndDeleteRequest, _team_pb2.TransactAndDeleteResponse]  # type: ignore[assignment]
-    """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
+    """A transaction that also deletes agents, or only that."""
     DeleteTeam: _aio.UnaryUnaryMultiCallable[_team_pb2.DeleteTeamRequest, _team_pb2.DeleteTeamResponse]  # type: ignore[assignment]
-    """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
+    """Deletes the agents with a name prefix, as many as one command may."""
     FindIdleAgents: _aio.UnaryUnaryMultiCallable[_team_pb2.FindIdleAgentsRequest, _team_pb2.FindIdleAgentsResponse]  # type: ignore[assignment]
-    """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it."""
+    """Says which agents with a name prefix are idle, in pages."""
     DeleteIdleAgents: _aio.UnaryUnaryMultiCallable[_team_pb2.DeleteIdleAgentsRequest, _team_pb2.DeleteTeamResponse]  # type: ignore[assignment]
     """Deletes those of the named agents that are still idle, as many as one command may."""
     TakeTeamCheckpoint: _aio.UnaryUnaryMultiCallable[_team_pb2.TakeTeamCheckpointRequest, _team_pb2.TakeTeamCheckpointResponse]  # type: ignore[assignment]
@@ -99,7 +99,7 @@ class TeamServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _team_pb2.TransactAndDeleteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_team_pb2.TransactAndDeleteResponse, _abc.Awaitable[_team_pb2.TransactAndDeleteResponse]]:
-        """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
+        """A transaction that also deletes agents, or only that."""
 
     @_abc_1.abstractmethod
     def DeleteTeam(
@@ -107,7 +107,7 @@ class TeamServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _team_pb2.DeleteTeamRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_team_pb2.DeleteTeamResponse, _abc.Awaitable[_team_pb2.DeleteTeamResponse]]:
-        """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
+        """Deletes the agents with a name prefix, as many as one command may."""
 
     @_abc_1.abstractmethod
     def FindIdleAgents(
@@ -115,7 +115,7 @@ class TeamServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _team_pb2.FindIdleAgentsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_team_pb2.FindIdleAgentsResponse, _abc.Awaitable[_team_pb2.FindIdleAgentsResponse]]:
-        """Says which agents with a name prefix are idle, in pages. Refused as BEHIND until all nodes support it."""
+        """Says which agents with a name prefix are idle, in pages."""
 
     @_abc_1.abstractmethod
     def DeleteIdleAgents(

@@ -241,7 +241,7 @@ class RunInfo(_message.Message):
     has_run_before: _builtins.bool
     """it was claimed before, so it may have steps"""
     has_no_delays: _builtins.bool
-    """The next three save the client a read. Older nodes never set them.
+    """The next three save the client a read.
     it waits, and has no step `tallystick.delay` that would say why
     """
     is_free_of_pause: _builtins.bool
@@ -398,9 +398,9 @@ class RunResponse(_message.Message):
     has_caller: _builtins.bool
     """of a replayed StartRun: another caller is connected that executes only this run"""
     can_wait_for_values: _builtins.bool
-    """all nodes know `SuspendRunRequest.conditions`"""
+    """always true; clients of 0.4.0 read it"""
     can_cancel_descendants: _builtins.bool
-    """all nodes know `CancelRunRequest.descendants`"""
+    """always true; clients of 0.4.0 read it"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -463,7 +463,7 @@ class StartRunRequest(_message.Message):
     inherits_cancel: _builtins.bool
     """The code of the parent has not got a cancel yet. So a cancel that is stored for the parent reaches this run too."""
     detailed_arguments: _builtins.bytes
-    """`arguments` with further keys, which don't identify the run. It is stored in their place once all nodes know it."""
+    """`arguments` with further keys, which don't identify the run. It is stored in their place."""
     reserves: _builtins.bool
     """The caller executes the run itself. Whenever the run is ready, workers leave it alone for ten seconds."""
     for_run: _builtins.str
@@ -992,7 +992,7 @@ class SetScheduleRequest(_message.Message):
     key: _builtins.str
     """identifies a retry, so that a delayed attempt undoes no later change; it may be empty"""
     trace: _builtins.bytes
-    """JSON; its runs get it as the key `trace` of their arguments, once all nodes know it"""
+    """JSON; its runs get it as the key `trace` of their arguments"""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     budget: _builtins.bytes
@@ -2032,7 +2032,7 @@ class SuspendRunRequest(_message.Message):
     """its code has been given the cancel; otherwise a cancel makes the run due at once"""
     actor: _builtins.str
     ends: _builtins.int
-    """It wakes only after so many of `runs` have ended. 0 means 1, and so does any number until all nodes know it."""
+    """It wakes only after so many of `runs` have ended. 0 means 1."""
     wakes_on_failure: _builtins.bool
     """it also wakes when one of them fails, is cancelled or is removed"""
     keeps_conditions: _builtins.bool

@@ -230,7 +230,7 @@ class WorkflowServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckRunOptions(self, request, context):
-        """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget.
+        """Does nothing. Clients of 0.4.0 call it before they use a budget or IF_BUSY_REPLACE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

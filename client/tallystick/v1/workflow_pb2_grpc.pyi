@@ -47,7 +47,7 @@ class WorkflowServiceStub:
     ResumeRuns: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ResumeRunsRequest, _workflow_pb2.ResumeRunsResponse]
     """Lets the runs and schedules of a restored store start again."""
     CheckRunOptions: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.CheckRunOptionsRequest, _workflow_pb2.CheckRunOptionsResponse]
-    """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget."""
+    """Does nothing. Clients of 0.4.0 call it before they use a budget or IF_BUSY_REPLACE."""
     SendMessage: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SendMessageRequest, _workflow_pb2.SendMessageResponse]
     SetSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]
     DeleteSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]
@@ -102,7 +102,7 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     ResumeRuns: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ResumeRunsRequest, _workflow_pb2.ResumeRunsResponse]  # type: ignore[assignment]
     """Lets the runs and schedules of a restored store start again."""
     CheckRunOptions: _aio.UnaryUnaryMultiCallable[_workflow_pb2.CheckRunOptionsRequest, _workflow_pb2.CheckRunOptionsResponse]  # type: ignore[assignment]
-    """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget."""
+    """Does nothing. Clients of 0.4.0 call it before they use a budget or IF_BUSY_REPLACE."""
     SendMessage: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SendMessageRequest, _workflow_pb2.SendMessageResponse]  # type: ignore[assignment]
     SetSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
     DeleteSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
@@ -208,7 +208,7 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _workflow_pb2.CheckRunOptionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_workflow_pb2.CheckRunOptionsResponse, _abc.Awaitable[_workflow_pb2.CheckRunOptionsResponse]]:
-        """Refused as BEHIND until all nodes know budgets and IF_BUSY_REPLACE. Older nodes would ignore a budget."""
+        """Does nothing. Clients of 0.4.0 call it before they use a budget or IF_BUSY_REPLACE."""
 
     @_abc_1.abstractmethod
     def SendMessage(

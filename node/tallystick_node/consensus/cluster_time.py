@@ -109,11 +109,6 @@ class ClusterTime:
         """Return the remaining pause of removal by age."""
         return max(0.0, self._waits_until_s - now_s)
 
-    def discard(self) -> None:
-        """Discard cluster time, because the leader is of an older version without it."""
-        self._offset_s = None
-        self.is_disputed = False
-
     def follow(self, now_s: float, leader_s: float, waits_s: float) -> None:
         """Take the time from a leader's message.
 
@@ -304,9 +299,6 @@ class ClusterClock:
         self._readings.clear()  # the monotonic clock may stop before this node leads again, and they would look recent
         self._has_compared = False
         self._leads_since_s = None
-        if not entries.HasField("clocks"):
-            self._time.discard()
-            return
         self._answers_ms = entries.clocks.sent_ms
         if entries.clocks.cluster_unix_ms:
             cluster_s, waits_s = entries.clocks.cluster_unix_ms / 1000, entries.clocks.removal_waits_ms / 1000

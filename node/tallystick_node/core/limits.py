@@ -31,7 +31,7 @@ APPEND_MUTATIONS: Final = 1000
 """Mutations of one append, or of all parts of a transaction together."""
 
 MUTATION_OPERATIONS: Final = 10_000
-"""Operations of one mutation. Nodes of earlier versions accept 100."""
+"""Operations of one mutation."""
 
 MUTATION_BYTES: Final = 1024 * 1024
 """One mutation, serialized."""

@@ -29,7 +29,7 @@ class PeerAdmission:
     """Checks callers by version, cluster, node id, membership, certificate and encryption.
 
     Attributes:
-        plain_members: members that were not encrypted at their last call, or were refused for that reason.
+        plain_members: members that were not encrypted at their last call.
 
     Args:
         require_certificate: peers connect over TLS, and their certificates are checked.
@@ -106,12 +106,11 @@ class PeerAdmission:
     def _check_encryption(self, caller: PeerIdentity) -> PeerRefusedError | None:
         """Both sides check, since data also flows to the node that is called."""
         local = self._local
-        is_refused = local.encryption.refuses(caller.encryption)
-        if caller.node_id in self._member_ids and (is_refused or caller.encryption is PeerEncryption.OFF):
+        if caller.node_id in self._member_ids and caller.encryption is PeerEncryption.OFF:
             self.plain_members.add(caller.node_id)
         else:
             self.plain_members.discard(caller.node_id)
-        if is_refused:
+        if local.encryption.refuses(caller.encryption):
             return PeerRefusedError(Refusal.NOT_ENCRYPTED, not_encrypted(caller.node_id, local.node_id))
         if caller.encryption.refuses(local.encryption):
             return PeerRefusedError(Refusal.NOT_ENCRYPTED, not_encrypted(local.node_id, caller.node_id))

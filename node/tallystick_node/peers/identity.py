@@ -1,9 +1,8 @@
 """Identity of nodes in the metadata of calls, and in certificates.
 
 - With TLS, a node's certificate must confirm the node id in its metadata.
-- `data_id` identifies a node's data folder, and `log_end` reveals an older copy of it: see `member_logs.py`. Nodes of
-  version 1.0 send neither, and those of 1.1 may send no `log_end`.
-- `encryption` says whether a node is encrypted, and whether it requires that of its peers. Older nodes send none.
+- `data_id` identifies a node's data folder, and `log_end` reveals an older copy of it: see `member_logs.py`.
+- `encryption` says whether a node is encrypted, and whether it requires that of its peers.
 - Nodes of the same major peer version can communicate. A minor version only adds to it, and its additions are written
   to the log once all members read them (`consensus/version_upgrade.py`). From then on, older nodes are refused.
 """
@@ -39,7 +38,6 @@ type LogEnd = tuple[int, int]
 class PeerEncryption(enum.StrEnum):
     """What a node says about the encryption of its data folder. `REQUIRED` includes `ON`."""
 
-    UNKNOWN = ""
     OFF = "off"
     ON = "on"
     REQUIRED = "required"
@@ -53,12 +51,12 @@ class PeerEncryption(enum.StrEnum):
 
     @classmethod
     def parse(cls, text: str) -> PeerEncryption:
-        """Return what a peer has sent."""
-        return next((each for each in cls if each == text), cls.UNKNOWN)
+        """Return what a peer has sent. Anything else than a known value counts as `OFF`."""
+        return next((each for each in cls if each == text), cls.OFF)
 
     def refuses(self, other: PeerEncryption) -> bool:
         """Return whether a node with this encryption exchanges no data with the other one."""
-        return self is PeerEncryption.REQUIRED and other in (PeerEncryption.OFF, PeerEncryption.UNKNOWN)
+        return self is PeerEncryption.REQUIRED and other is PeerEncryption.OFF
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,15 +79,15 @@ class LocalNode:
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """Identity that a caller claims. `data_id` is empty and `log_end` None if it sent none."""
+    """Identity that a caller claims. `log_end` is None except for the link of consensus."""
 
     cluster_id: str
     node_id: str
     incarnation: int
     version: str
-    data_id: str = ""
+    data_id: str
     log_end: LogEnd | None = None
-    encryption: PeerEncryption = field(default=PeerEncryption.UNKNOWN, compare=False)
+    encryption: PeerEncryption = field(default=PeerEncryption.OFF, compare=False)
 
     @property
     def speaks_our_version(self) -> bool:
@@ -129,11 +127,11 @@ def from_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> PeerIdentity:
         ValueError: a key is missing or invalid. The message names it.
     """
     given = {key: value for key, value in metadata if isinstance(value, str)}
-    for key in (_CLUSTER_ID, NODE_ID_KEY, _INCARNATION, _PEER_VERSION):
+    for key in (_CLUSTER_ID, NODE_ID_KEY, _INCARNATION, _PEER_VERSION, _DATA_ID):
         if not given.get(key):
             raise ValueError(f"{key} is missing")
     incarnation = _read_number(_INCARNATION, given[_INCARNATION])
-    data_id = given.get(_DATA_ID, "")
+    data_id = given[_DATA_ID]
     if len(data_id) > _DATA_ID_CHARS:
         raise ValueError(f"{_DATA_ID} is longer than {_DATA_ID_CHARS} characters")
     log_end: LogEnd | None = None
@@ -162,8 +160,8 @@ def too_old(node_id: str, version: int, needed: int) -> str:
 def not_encrypted(node_id: str, requiring_id: str) -> str:
     """Return the message for a node that another one refuses because of `require_encryption`."""
     return (
-        f"Node {requiring_id} has require_encryption, and node {node_id} is not encrypted or is too old to say so: "
-        f"start {node_id} with encryption_key and recovery_key, and with the version of the other nodes."
+        f"Node {requiring_id} has require_encryption, and node {node_id} is not encrypted: "
+        f"start {node_id} with encryption_key and recovery_key."
     )
 
 

@@ -33,7 +33,7 @@ from tallystick_node.peers.grpc_setup import (
     PeerCredentials,
     open_channel,
 )
-from tallystick_node.peers.identity import LocalNode, PeerEncryption, not_encrypted, to_metadata, too_old
+from tallystick_node.peers.identity import LocalNode, to_metadata, too_old
 from tallystick_node.peers.limits import HANDSHAKE_S
 from tallystick_node.peers.refusals import describe, refusal_of
 from tallystick_node.peers.send_queue import MESSAGE_BYTES, SendQueue, join_messages
@@ -182,8 +182,6 @@ class PeerLink:
         self._peer_version = status.version
         if self.is_too_old:
             return too_old(self.peer_id, self._peer_version, self._version())
-        if self._local.encryption.refuses(PeerEncryption.parse(status.encryption)):
-            return not_encrypted(self.peer_id, self._local.node_id)
         if self._on_status is not None:
             self._on_status(status)
         return status

@@ -90,7 +90,7 @@ class MemberLogs:
 
     def check_replaced(self, caller: PeerIdentity) -> PeerRefusedError | None:
         """Return the reason for refusing a data folder that was replaced, or None."""
-        if not caller.data_id or (self._replaced or {}).get(caller.node_id) != caller.data_id:
+        if (self._replaced or {}).get(caller.node_id) != caller.data_id:
             return None
         return PeerRefusedError(
             Refusal.REPLACED,
@@ -126,7 +126,7 @@ class MemberLogs:
         if caller.log_end is not None:
             self._returned.pop(node_id, None)
         known = self._logs.get(node_id)
-        if known is None and caller.data_id:
+        if known is None:
             self._put(node_id, MemberLog(caller.data_id))
         elif self.is_less(caller):
             self._put(node_id, MemberLog(caller.data_id))
@@ -139,7 +139,7 @@ class MemberLogs:
     def _describe_loss(self, caller: PeerIdentity) -> str:
         self._update_own_logs()
         known = self._logs.get(caller.node_id)
-        if known is None or not caller.data_id:  # nodes of peer version 1.0 send no data id
+        if known is None:
             return ""
         if known.data_id != caller.data_id:
             return "returned with another data folder, without a record of what it had acknowledged"

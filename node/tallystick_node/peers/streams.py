@@ -36,7 +36,7 @@ class Incarnations:
         if refused is not None:
             return refused
         data_id, newest = self._incarnations.get(caller.node_id, ("", 0))
-        is_other = data_id and caller.data_id and caller.data_id != data_id
+        is_other = data_id and caller.data_id != data_id
         if caller.incarnation < newest and not is_other and not self.logs.is_less(caller):
             return PeerRefusedError(
                 Refusal.OLD_INCARNATION,
@@ -45,7 +45,7 @@ class Incarnations:
                 f"replace {caller.node_id}",
             )
         self.logs.accept(caller)
-        self._incarnations[caller.node_id] = (caller.data_id or data_id, caller.incarnation)
+        self._incarnations[caller.node_id] = (caller.data_id, caller.incarnation)
         return None
 
     def follow(self, members: Members, decided: Members) -> None:

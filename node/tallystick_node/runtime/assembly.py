@@ -128,7 +128,7 @@ class NodeParts:
         )
         self._applier.lease_listeners.append(self.lease_expiry)
         self._applier.on_no_change = self.erased_files.on_no_change
-        self._copies = SnapshotCopies(config.data_folder, self.database, self._fail)
+        self._copies = SnapshotCopies(config.data_folder, self.database, self._fail, lambda: self.replica.version)
         if config.peer_address is not None:
             self._build_snapshots()
         self.auto_join = AutoJoin(

@@ -70,7 +70,7 @@ _COLLECT_EVERY: Final = 8
 and `asyncio.all_tasks` would pass all of their tasks."""
 _entered: Final = itertools.count(1)
 _GRPC_EVERY: Final = 4
-"""One node in this many uses only gRPC for messages and calls, as in older versions. The seed selects it."""
+"""One node in this many uses only gRPC for messages and calls. The seed selects it."""
 _OVER_GRPC: Final = {"peer_frames_address": None, "client_frames_address": None}
 _NAMES: Final = "abcdefghi"
 

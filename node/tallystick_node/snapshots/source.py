@@ -16,6 +16,7 @@ from tallystick_node.storage.encryption.databases import database_key
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError, StorageError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import EXPORT_PREFIX
+from tallystick_node.versions import NEWEST_VERSION, Since
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +38,20 @@ class SnapshotCopies:
 
     Args:
         on_damage: called when the database is damaged, or may be.
+        version: returns the newest peer version that every member reads, which decides the format of the copies.
     """
 
-    def __init__(self, folder: Path, database: Database, on_damage: Callable[[StorageError], None]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        database: Database,
+        on_damage: Callable[[StorageError], None],
+        version: Callable[[], int] = lambda: NEWEST_VERSION,
+    ) -> None:
         self._folder = folder
         self._database = database
         self._on_damage = on_damage
+        self._version = version
         self._numbers = itertools.count(1)
 
     @property
@@ -50,8 +59,8 @@ class SnapshotCopies:
         """Whether the copies are encrypted."""
         return keys_for(self._folder / EXPORT_PREFIX) is not None
 
-    def _copy(self, path: Path) -> StateCopy:
-        made = self._database.export(path)
+    def _copy(self, path: Path, version: int) -> StateCopy:
+        made = self._database.export(path, is_for_older=version < Since.STATE_FORMAT_7)
         return StateCopy(
             path, made.index, made.term, made.size_bytes, database_key(path) if self.is_encrypted else None
         )
@@ -75,7 +84,7 @@ class SnapshotCopies:
             return
         with suppress(DiskFullError):  # then the copy ends at the last commit
             self._database.commit()
-        making = asyncio.ensure_future(asyncio.to_thread(self._copy, path))
+        making = asyncio.ensure_future(asyncio.to_thread(self._copy, path, self._version()))
         try:
             yield await shield(making)
         except DatabaseDamagedError as error:

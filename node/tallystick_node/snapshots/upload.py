@@ -45,7 +45,7 @@ type _Context = grpc.aio.ServicerContext[SnapshotRequest, bytes]
 def _cannot_read_encrypted(node_id: str) -> PeerRefusedError:
     return PeerRefusedError(
         Refusal.OTHER_VERSION,
-        f"This node's state is encrypted. To get a copy, node {node_id} needs TLS between the nodes, peer version 1.4, "
+        f"This node's state is encrypted. To get a copy, node {node_id} needs TLS between the nodes "
         f"and sqlcipher3: {install_advice('encryption')}.",
     )
 

@@ -146,6 +146,7 @@ async def test_nobody_but_a_node_speaks_to_a_node(cluster: Cluster, certs: Path,
         ("tallystick-cluster-id", "test"),
         ("tallystick-node-id", leader),
         ("tallystick-incarnation", "1000"),
+        ("tallystick-data-id", "folder"),
         ("tallystick-peer-version", PEER_VERSION),
     )
     strangers = (

@@ -203,7 +203,8 @@ async def test_strangers_on_the_peer_port(cluster: Cluster) -> None:
             (("test", "b", "1000", "2.0"), grpc.StatusCode.FAILED_PRECONDITION, "INVALID_REQUEST"),
             (("test", "stranger", "1000", PEER_VERSION), grpc.StatusCode.PERMISSION_DENIED, "DENIED"),
         ):
-            call = link(None, metadata=tuple(zip(names, values, strict=False)), timeout=DEADLINE_S)
+            said = (("tallystick-data-id", "folder"), *zip(names, values, strict=False))
+            call = link(None, metadata=said, timeout=DEADLINE_S)
             assert await refusal(anext(aiter(call))) == (status, reason), values
     after = await cluster.wait_equal()
     assert (after.term, after.state_digest) == (before.term, before.state_digest)

@@ -11,11 +11,8 @@ from tallystick import Unavailable, ops
 from tallystick.testing import SimCluster, eventually
 from tallystick.v1 import common_pb2, step_pb2, workflow_pb2
 from tallystick_node.core import limits
-from tallystick_node.storage.sqlite import SqliteConnection
-from tallystick_node.storage.state.sql_schema import FORMAT
-from tallystick_node.storage.state.workflow_schema import INDEXED_FORMAT
 from tests.seeds.restored_backups import restore_all
-from tests.simulated.harness.removal import database_path, play, verify_all
+from tests.simulated.harness.removal import play, verify_all
 from tests.simulated.nodes.test_backups import saved
 from tests.simulated.workflows.harness import has_status
 
@@ -46,14 +43,6 @@ async def runs_its_child(agent):
     other = await agent.client.agent("other").start(paying_child, id=await agent.random_id())
     assert other.id != await agent.random_id()
     return [await agent.client.agent("child").run(paying_child), await other.result()]
-
-
-def format_of(cluster, node_id):
-    sql = SqliteConnection(database_path(cluster, node_id), busy_timeout_s=1)
-    try:
-        return sql.format
-    finally:
-        sql.close()
 
 
 @pytest.mark.slow
@@ -90,11 +79,10 @@ def test_a_restored_store_starts_nothing_until_it_is_resumed():
 
 
 @pytest.mark.slow
-def test_a_node_of_the_older_format_catches_up_by_a_snapshot_and_serves_workers(caplog):
+def test_a_node_that_has_seen_no_workflow_catches_up_by_a_snapshot_and_serves_workers(caplog):
     async def scenario(cluster, client):
         await client.agent("erased").append(ops.set("/n", 1))
         await cluster.wait_equal()
-        assert [format_of(cluster, node_id) for node_id in "abc"] == [FORMAT] * 3
         await cluster.kill("c")
         run = await client.agent("a").start(receiving)
         await client.agent("a").send("hello")
@@ -104,7 +92,6 @@ def test_a_node_of_the_older_format_catches_up_by_a_snapshot_and_serves_workers(
         assert "snapshot_installed" in [getattr(record, "event", "") for record in caplog.records]
         async with cluster.connect(nodes=["c"]) as behind, behind.worker(receiving):
             assert await run.result(timeout_s=1) == "hello"
-        assert format_of(cluster, "c") == INDEXED_FORMAT
 
     caplog.set_level("INFO")
     play(scenario, nodes=3)

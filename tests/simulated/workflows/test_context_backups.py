@@ -133,14 +133,10 @@ async def test_a_backup_whose_holds_have_lapsed_is_refused(cluster, client, monk
         await back_up_during(interrupt, cluster, monkeypatch)
 
 
-@pytest.mark.parametrize("has_older_nodes", [False, True])
 @simulated(nodes=3, contexts=True)
-async def test_a_backup_may_lose_its_majority_if_no_run_can_edit(cluster, client, monkeypatch, has_older_nodes):
+async def test_a_backup_may_lose_its_majority_if_no_run_can_edit(cluster, client, monkeypatch):
     async def isolate(source):
         cluster.partition([source], cluster.others(source))
         await asyncio.sleep(5)
 
-    if has_older_nodes:
-        monkeypatch.setattr(RunEditService, "is_available", lambda _: False)
-        await client.create_context("plan")
     assert await back_up_during(isolate, cluster, monkeypatch)

@@ -57,33 +57,30 @@ class ClockCluster:
         self.true_s += seconds
         self.nodes[name].steady_lag_s += seconds
 
-    def beat(self, away: Collection[str] = (), old: Collection[str] = (), trip_s: float = TRIP_S) -> None:
+    def beat(self, away: Collection[str] = (), trip_s: float = TRIP_S) -> None:
         """One append_entries to each follower, and the answers.
 
         Args:
             away: nodes that are not reached.
-            old: nodes of a version that knows no cluster time.
         """
         leader = self.nodes[self.leader]
         leader.clock.lead(leader.name, tuple(self.nodes))
         asked = RaftMessage(append_entries=AppendEntries())
-        if self.leader not in old:
-            leader.clock.stamp(asked)
+        leader.clock.stamp(asked)
         self.true_s += trip_s / 2
         answers = {}
         for name in sorted(self.nodes.keys() - {self.leader, *away}):
             answers[name] = RaftMessage(append_reply=AppendReply())
-            if name not in old:
-                self.nodes[name].clock.follow(asked)
-                self.nodes[name].clock.stamp(answers[name])
+            self.nodes[name].clock.follow(asked)
+            self.nodes[name].clock.stamp(answers[name])
         self.true_s += trip_s / 2
         for name, answer in answers.items():
             leader.clock.on_answer(name, answer)
         self.true_s += BEAT_S
         leader.clock.lead(leader.name, tuple(self.nodes))
 
-    def run(self, seconds: float, away: Collection[str] = (), old: Collection[str] = ()) -> None:
+    def run(self, seconds: float, away: Collection[str] = ()) -> None:
         """Beats for so long."""
         ends_s = self.true_s + seconds
         while self.true_s < ends_s:
-            self.beat(away, old)
+            self.beat(away)

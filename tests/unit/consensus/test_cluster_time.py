@@ -224,17 +224,9 @@ def test_readings_that_are_old_or_took_long_do_not_count() -> None:
     assert not is_agreed(Reading(99.0, 99.5, 1099.2 + 3 * CLOCKS_AGREE_S))
 
 
-def test_under_a_leader_of_an_older_version_the_own_clock_counts(cluster: ClockCluster) -> None:
-    cluster.nodes["b"].wall_off_s = DAY_S
-    cluster.leader = "a"
-    cluster.run(1.0, old=["a"])
-    assert cluster.nodes["b"].error_s == pytest.approx(DAY_S, abs=NEAR_S)
-    assert cluster.nodes["b"].clock.alarms == {}
-
-
-def test_a_leader_among_nodes_of_an_older_version_removes_nothing_by_age() -> None:
+def test_a_leader_that_hears_of_no_other_clock_removes_nothing_by_age() -> None:
     cluster = ClockCluster()
-    cluster.run(1.0, old=["b", "c"])
+    cluster.run(1.0, away=["b", "c"])
     leader = cluster.nodes["a"].clock
     assert (leader.is_known, leader.removal_unix_ms(), leader.alarms) == (False, None, {})
     assert abs(cluster.nodes["a"].error_s) < NEAR_S

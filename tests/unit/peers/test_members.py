@@ -226,11 +226,8 @@ def test_processes_of_one_node() -> None:
         return refused.refusal if refused else None
 
     processes = Incarnations(MemberLogs("b", "folder of b"))
-    assert refusal("", 3) is None, "a node of version 1.0 says nothing of its folder"
-    assert refusal("folder", 2) is Refusal.OLD_INCARNATION
     assert refusal("folder", 4) is None
-    assert refusal("", 5) is None, "back to version 1.0"
-    assert refusal("folder", 4) is Refusal.OLD_INCARNATION
+    assert refusal("folder", 3) is Refusal.OLD_INCARNATION
     assert refusal("another", 9) is Refusal.OTHER_DATA_FOLDER, "the folder was remembered"
 
 
@@ -251,8 +248,8 @@ def test_how_many_removed_nodes_are_remembered() -> None:
     assert admission.check_member("b") is None
 
 
-@pytest.mark.parametrize("data_id", ["0123456789abcdef" * 2, ""])
-def test_the_data_folder_travels(data_id: str) -> None:
+def test_the_data_folder_travels() -> None:
+    data_id = "0123456789abcdef" * 2
     said = [(key, value) for key, value in to_metadata(LocalNode("cluster", "a", 3, data_id)) if value]
     assert from_metadata(said).data_id == data_id
     with pytest.raises(ValueError, match="tallystick-data-id is longer than 64 characters"):

@@ -34,14 +34,10 @@ def test_a_plain_node_has_no_alarm_and_one_that_requires_keys_has_it_at_once(own
     assert list(members.alarms) == alarms
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-async def test_a_node_that_requires_encryption_opens_no_link_to_a_plain_one(is_older, monkeypatch, caplog):
+async def test_a_node_that_requires_encryption_opens_no_link_to_a_plain_one(caplog):
     async with serving("b") as b:
-        if is_older:  # it checks nothing, and says nothing
-            monkeypatch.setattr(b.servicer.admission, "_check_encryption", lambda _caller: None)
-            monkeypatch.setattr(b.servicer, "_local", replace(local("b"), encryption=PeerEncryption.UNKNOWN))
         strict = replace(local("a"), encryption=PeerEncryption.REQUIRED)
         async with linked(strict, {"b": b.endpoint}, Recorder()) as links:
             await until(lambda: any("require_encryption" in each.why for each in logged(caplog, "peer_unreachable")))
             assert not links.connected
-            assert bool(links.refused_by(Refusal.NOT_ENCRYPTED)) != is_older
+            assert links.refused_by(Refusal.NOT_ENCRYPTED)

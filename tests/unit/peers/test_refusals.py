@@ -43,6 +43,7 @@ class RawLink:
             "tallystick-cluster-id": CLUSTER_ID,
             "tallystick-node-id": "a",
             "tallystick-incarnation": "1",
+            "tallystick-data-id": "folder",
             "tallystick-peer-version": PEER_VERSION,
         }
         said.update({f"tallystick-{key.replace('_', '-')}": value for key, value in changed.items()})
@@ -91,6 +92,7 @@ async def dialled(b: Incoming) -> AsyncIterator[grpc.aio.Channel]:
         ({"node_id": "z"}, Refusal.UNKNOWN_NODE, "Node z is not a member of the cluster of b."),
         ({"node_id": "b"}, Refusal.OWN_NODE_ID, "This node is itself b"),
         ({"peer_version": "2.0"}, Refusal.OTHER_VERSION, f"Node a speaks peer version 2.0, this node {PEER_VERSION}"),
+        ({"data_id": ""}, Refusal.BAD_METADATA, "tallystick-data-id is missing"),
         ({"incarnation": "x"}, Refusal.BAD_METADATA, "tallystick-incarnation is not a number"),
         ({"incarnation": "-1"}, Refusal.BAD_METADATA, "tallystick-incarnation is not a number"),
         ({"node_id": ""}, Refusal.BAD_METADATA, "tallystick-node-id is missing"),
@@ -211,7 +213,7 @@ async def test_frames_that_a_superseded_stream_still_brings_are_ignored() -> Non
         assert isinstance(newer, Stream)
         yield Frame(messages=[numbered(2)]).SerializeToString()
 
-    recorder, caller = Recorder(), PeerIdentity(CLUSTER_ID, "a", 1, PEER_VERSION)
+    recorder, caller = Recorder(), PeerIdentity(CLUSTER_ID, "a", 1, PEER_VERSION, "folder")
     servicer = PeerServicer(local("b"), ("a", "b"), recorder, require_certificate=False)
     older = servicer._admit(caller)
     assert isinstance(older, Stream)

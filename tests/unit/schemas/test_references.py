@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import hashlib
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import orjson
 import pytest
 
-from tallystick.errors import Invalid, NoLeader, Reason
-from tallystick.v1 import schema_pb2
-from tallystick_node.api.schemas import SchemaServicer
+from tallystick.errors import Invalid
 from tallystick_node.core import limits
 from tallystick_node.core.json_values import JsonObject, JsonValue
 from tallystick_node.schemas.compatibility import incompatibilities
 from tallystick_node.schemas.document_rules import validate_document
 from tallystick_node.schemas.references import resolve_references
 from tallystick_node.schemas.validators import CompiledSchema, Validators
-from tests.unit.api.servicers import HEADERS, AbortedError, Context
 
 SUITE = Path(__file__).with_name("json_schema_test_suite") / "draft2020-12.jsonl"
 """The required tests of github.com/json-schema-org/JSON-Schema-Test-Suite for draft 2020-12."""
@@ -131,28 +127,3 @@ def test_targets_of_references_have_a_limit() -> None:
     places: JsonObject = {str(depth): {"$ref": "#/properties/a" + "/items" * depth} for depth in range(40)}
     with pytest.raises(Invalid, match=f"more than {limits.SCHEMA_REFERRED_BYTES} bytes"):
         admitted({"properties": {"a": inner, **places}})
-
-
-@pytest.mark.parametrize(("version", "document", "is_refused"), [(1, {}, False), (1, ORDER, True), (2, ORDER, False)])
-async def test_older_nodes_get_only_schemas_that_they_read(
-    version: int, document: JsonObject, *, is_refused: bool
-) -> None:
-    proposed: list[object] = []
-
-    async def submit(command: object, *_: object) -> None:
-        proposed.append(command)
-        raise NoLeader("it was proposed")
-
-    async def catch_up(_: object) -> None: ...
-
-    log = SimpleNamespace(
-        submit=submit, catch_up=catch_up, read_or_stop=lambda look: look(), unix_ms=int, version=version
-    )
-    reads = SimpleNamespace(registry=SimpleNamespace(newest_version=lambda *_: None))
-    request = schema_pb2.RegisterSchemaRequest(namespace="demo", document=orjson.dumps(document))
-    request.subject.state_prefix = ""
-    registering = SchemaServicer(log, reads, HEADERS, Validators()).RegisterSchema(request, Context())
-    with pytest.raises(AbortedError) as error:
-        await registering
-    assert error.value.reason == (Reason.BEHIND if is_refused else Reason.NO_LEADER)
-    assert bool(proposed) != is_refused

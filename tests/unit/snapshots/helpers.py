@@ -132,6 +132,7 @@ async def asking(endpoint: str, node_id: str = "a") -> AsyncIterator[grpc.aio.Un
             f"/{PEER_SERVICE}/{FETCH_METHOD}", SnapshotRequest.SerializeToString, None
         )
         said = {"cluster-id": "cluster-1", "node-id": node_id, "incarnation": "1", "peer-version": "1.8"}
+        said["data-id"] = "folder"
         call = method(SnapshotRequest(), metadata=tuple((f"tallystick-{key}", value) for key, value in said.items()))
         try:
             yield call

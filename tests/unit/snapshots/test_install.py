@@ -323,13 +323,12 @@ def test_a_crash_while_a_state_is_put_away(tmp_path: Path, killed: Path) -> None
     assert found == {0, OLD_INDEX}
 
 
-@pytest.mark.parametrize("number", [2, 3])
-def test_a_copy_of_an_older_format_is_taken(tmp_path: Path, copy: Path, killed: Path, number: int) -> None:
+def test_a_copy_of_an_older_format_is_taken(tmp_path: Path, copy: Path, killed: Path) -> None:
     """A peer with an older version of the program sent it."""
     node = tmp_path / "node"
     shutil.copytree(killed, node)
     path = incoming(node, copy)
-    to_format(path, number)
+    to_format(path, 4)
     made = stage(node, path)
     assert (made.index, made.term) == (NEW_INDEX, NEW_TERM)
     journal, database = restart(node)

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ContextMaintenanceServiceStub:
-    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
+    """Maintenance of what each node stores for a shared context by itself, beside the content.
     """
 
     def __init__(self, channel):
@@ -43,7 +43,7 @@ class ContextMaintenanceServiceStub:
 
 
 class ContextMaintenanceServiceServicer:
-    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
+    """Maintenance of what each node stores for a shared context by itself, beside the content.
     """
 
     def Maintain(self, request, context):
@@ -70,7 +70,7 @@ def add_ContextMaintenanceServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ContextMaintenanceService:
-    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
+    """Maintenance of what each node stores for a shared context by itself, beside the content.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ContextMaintenanceServiceStub:
-    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on."""
+    """Maintenance of what each node stores for a shared context by itself, beside the content."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -38,14 +38,14 @@ class ContextMaintenanceServiceStub:
 
 @_typing.type_check_only
 class ContextMaintenanceServiceAsyncStub(ContextMaintenanceServiceStub):
-    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on."""
+    """Maintenance of what each node stores for a shared context by itself, beside the content."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Maintain: _aio.UnaryUnaryMultiCallable[_maintenance_pb2.MaintenanceRequest, _maintenance_pb2.MaintenanceReply]  # type: ignore[assignment]
     """Has the same metadata as PeerService.CompareContexts. Repeating a request does no harm."""
 
 class ContextMaintenanceServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on."""
+    """Maintenance of what each node stores for a shared context by itself, beside the content."""
 
     @_abc_1.abstractmethod
     def Maintain(

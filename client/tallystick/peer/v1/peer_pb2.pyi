@@ -152,7 +152,7 @@ class LinkStatus(_message.Message):
     ENCRYPTION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     version: _builtins.int
-    """the responder's minor peer version; 0 means 1 or older"""
+    """the responder's minor peer version"""
     frames_address: _builtins.str
     """Address of an optional TCP connection for the dialler's messages, with TLS if the stream uses it: "host:port", or
     ":port" on the dialled host. Each frame has a 4-byte little-endian length prefix. The first frame is the ticket,
@@ -160,7 +160,7 @@ class LinkStatus(_message.Message):
     """
     frames_ticket: _builtins.bytes
     encryption: _builtins.str
-    """As in the metadata: "off", "on", or "required" if the node also requires it of its peers. Older nodes send none."""
+    """As in the metadata: "off", "on", or "required" if the node also requires it of its peers."""
     @_builtins.property
     def members(self) -> _log_pb2.Members:
         """The responder's latest membership, from which a node that was offline learns its peers."""
@@ -424,7 +424,7 @@ Global___AppendReply: _TypeAlias = AppendReply  # noqa: Y015
 
 @_typing.final
 class Clocks(_message.Message):
-    """The sender's clock readings. Nodes of peer version 1 send none."""
+    """The sender's clock readings."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -704,7 +704,7 @@ class ReadReply(_message.Message):
     index: _builtins.int
     @_builtins.property
     def clocks(self) -> Global___Clocks:
-        """the leader's, after a majority has confirmed the read; from peer version 1.8 on"""
+        """the leader's, after a majority has confirmed the read"""
 
     def __init__(
         self,

@@ -118,7 +118,7 @@ class PeerServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListWorkers(self, request, context):
-        """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link.
+        """Returns the workers that are connected to this node. Metadata as for Link.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

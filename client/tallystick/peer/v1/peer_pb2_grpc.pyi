@@ -52,7 +52,7 @@ class PeerServiceStub:
     Join: _grpc.UnaryUnaryMultiCallable[_peer_pb2.JoinRequest, _peer_pb2.JoinReply]
     """A node with an empty data folder asks how it may start. Only nodes with auto_join have it. The same metadata."""
     ListWorkers: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]
-    """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link."""
+    """Returns the workers that are connected to this node. Metadata as for Link."""
 
 @_typing.type_check_only
 class PeerServiceAsyncStub(PeerServiceStub):
@@ -77,7 +77,7 @@ class PeerServiceAsyncStub(PeerServiceStub):
     Join: _aio.UnaryUnaryMultiCallable[_peer_pb2.JoinRequest, _peer_pb2.JoinReply]  # type: ignore[assignment]
     """A node with an empty data folder asks how it may start. Only nodes with auto_join have it. The same metadata."""
     ListWorkers: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]  # type: ignore[assignment]
-    """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link."""
+    """Returns the workers that are connected to this node. Metadata as for Link."""
 
 class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
     """The protocol between nodes. Each node dials every other node and sends on its own ordered stream, so a pair of nodes
@@ -135,6 +135,6 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _workflow_pb2.ListWorkersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_workflow_pb2.ListWorkersResponse, _abc.Awaitable[_workflow_pb2.ListWorkersResponse]]:
-        """Returns the workers that are connected to this node, from peer version 1.8 on. Metadata as for Link."""
+        """Returns the workers that are connected to this node. Metadata as for Link."""
 
 def add_PeerServiceServicer_to_server(servicer: PeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -4,7 +4,7 @@
 - It reconnects until cancelled. The Raft link logs refusals; here only the last reason is kept.
 - One task writes frames, each with edits, announcements and at most one part of a diff.
 - If the peer accepts frames over TCP, all frames are sent there, and acknowledgements return there. Its other
-  replies, and all of an older peer, arrive on the gRPC stream.
+  replies arrive on the gRPC stream.
 """
 
 from __future__ import annotations

@@ -116,6 +116,7 @@ def _add_usage(tables: Tables, first: RunRecord, used: list[bytes], command: Add
                 figures[name] = figures.get(name, 0) + amount
     limited, line = [], (first, *ancestors(rows, first))
     if command.dates_usage:
+        rows.link_runs()
         rows.add_usage(first.target, line[-1].workflow, now, figures)
     for run in line:
         budget = budget_of.get(run.number)

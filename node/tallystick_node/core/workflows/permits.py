@@ -130,7 +130,7 @@ def ask(tables: Tables, command: AskPermit) -> Applied:
     if known is not None and known.state is PermitState.HELD:
         return Applied(PermitResult(known))
     tables.workflows.create()
-    tables.workflows.upgrade_format()
+    tables.workflows.link_runs()
     permit = _waiter(tables, command, queue, known.number if known else tables.workflows.next_number())
     is_offered = known is not None and known.state is PermitState.OFFERED and not _has_lapsed(known, now)
     if not (is_offered and known is not None and _covers(known, permit)):

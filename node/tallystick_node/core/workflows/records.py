@@ -316,11 +316,11 @@ class WorkflowTables(Protocol):
         ...
 
     def create(self) -> None:
-        """Create the tables unless they exist."""
+        """Record that workflows are in use."""
         ...
 
-    def upgrade_format(self) -> None:
-        """Add the indexes, tables and links that nodes before peer version 1.8 can't read."""
+    def link_runs(self) -> None:
+        """Add the links that runs from before peer version 1.8 lack. Only the first call has an effect."""
         ...
 
     @property

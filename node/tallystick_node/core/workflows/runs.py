@@ -357,7 +357,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     check_payloads(tables, target, command.arguments)
     events = create_agent(tables, target, now, command.actor, command.id)
     if command.has_marks:
-        rows.upgrade_format()
+        rows.link_runs()
     events += cancel_runs(tables, in_the_way, Cancel.REPLACED if replaces else Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
     parent = rows.run_numbered(command.parent) if command.has_marks else None
@@ -413,7 +413,7 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     events: list[Event] = []
     until_unix_ms = command.until_unix_ms
     if command.begun_first and rows.exist:
-        rows.upgrade_format()
+        rows.link_runs()
     ready = rows.ready(work, until_unix_ms, limit, now, begun_first=command.begun_first)
     if command.isolates:
         ready = suspects.admit(tables, work, command.holder, ready, now)
@@ -515,7 +515,7 @@ def cancel(tables: Tables, command: CancelRun) -> Applied:
     run, now = find_run(tables, command.target, command.id), command.time_unix_ms
     why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now and not run.status.has_ended else Cancel.REQUESTED
     if command.has_marks or command.descendants:
-        tables.workflows.upgrade_format()
+        tables.workflows.link_runs()
     reach = Reach.ALL if command.descendants else Reach.OWN_PLANNED
     return _result(tables, run, cancel_runs(tables, [run], why, now, is_forced=command.is_forced, reach=reach))
 
@@ -591,7 +591,7 @@ def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
 def follow(tables: Tables, applied: Applied, now: int) -> Applied:
     """Let the runs follow what any command has done, and add one event for all changes of their rows.
 
-    So a run is woken in the entry that answers its question or ends its lease, also if an older client wrote that.
+    So a run is woken in the entry that answers its question or ends its lease.
     """
     rows, events = tables.workflows, list(applied.events)
     without_budget: list[int] = []

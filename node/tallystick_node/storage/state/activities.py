@@ -23,7 +23,6 @@ from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ancestry import own_mutation
 from tallystick_node.storage.state.leases import LEASE_SELECT, lease_of
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
-from tallystick_node.storage.state.workflow_schema import WORKFLOWS_FORMAT
 
 LONG_LOG: Final = "?"
 """In place of the newest step of a log whose steps must be searched in batches, by `newest_step`."""
@@ -34,6 +33,12 @@ _BOOKKEEPING: Final = f"run::{'?' * 16}:{'?' * 8}:{BOOKKEEPING}*"
 _WITH_STATUS: Final = "FROM runs INDEXED BY runs_by_status WHERE status = ?"
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 
+# 0 if the lease was that of a run which has not failed. The search ends at the newest run, unless others are queued.
+_FAILED_RUN: Final = f"""
+    CASE WHEN e.change IS NOT NULL THEN (SELECT iif(status = {RunStatus.FAILED.value}, number, 0) FROM (
+        SELECT number, status, epoch FROM runs INDEXED BY runs_by_agent WHERE namespace = l.namespace
+            AND agent = l.agent ORDER BY number DESC LIMIT {core_limits.QUEUED_RUNS}) WHERE epoch = e.epoch) END"""  # noqa: S608
+
 # A lease outlives its agent, so one that ended before a log's first mutation says nothing about that log.
 _LOGS: Final = f"""
     SELECT l.agent, l.number,
@@ -41,16 +46,10 @@ _LOGS: Final = f"""
             (SELECT position FROM events WHERE kind = 1 AND log = l.number AND seq = 1), 0) END,
         CASE WHEN e.change IS NULL THEN NULL WHEN l.seq > {_SHORT_LOG_MUTATIONS} THEN '{LONG_LOG}' ELSE
             (SELECT {_STEP} FROM (SELECT status, name, max(begun_seq) FROM steps WHERE log = l.number)) END,
-        {{failed}}
+        {_FAILED_RUN}
     FROM logs AS l LEFT JOIN leases AS e
         ON e.namespace = l.namespace AND e.agent = l.agent AND e.branch = 'main' AND e.change IN (2, 3)
     WHERE l.namespace = ? AND l.branch = 'main' AND l.agent"""  # noqa: S608
-
-# 0 if the lease was that of a run which has not failed. The search ends at the newest run, unless others are queued.
-_FAILED_RUN: Final = f"""
-    CASE WHEN e.change IS NOT NULL THEN (SELECT iif(status = {RunStatus.FAILED.value}, number, 0) FROM (
-        SELECT number, status, epoch FROM runs INDEXED BY runs_by_agent WHERE namespace = l.namespace
-            AND agent = l.agent ORDER BY number DESC LIMIT {core_limits.QUEUED_RUNS}) WHERE epoch = e.epoch) END"""  # noqa: S608
 
 _CHANGED: Final = """
     SELECT l.agent FROM (SELECT DISTINCT log FROM events WHERE position > ?2 AND position <= ?3) AS e
@@ -91,7 +90,6 @@ class ActivityQueries:
         return self._agents(f"{_LOGS} {_NAMED}", (namespace, _json(names)))
 
     def _agents(self, query: str, values: tuple[str | int, ...]) -> dict[str, EndedLease | None]:
-        query = query.format(failed=_FAILED_RUN if self._sql.format >= WORKFLOWS_FORMAT else "NULL")
         return {
             name: EndedLease(log, bool(has_expired), step, failed or 0)
             if has_expired or failed or (step and failed is None)
@@ -103,7 +101,7 @@ class ActivityQueries:
         """Count the runs of all namespaces that have not ended, by status. Yields between batches."""
         counts = dict.fromkeys((status for status in RunStatus if not status.has_ended), 0)
         query = f"SELECT namespace {_WITH_STATUS} AND namespace > ? ORDER BY namespace LIMIT 1"
-        for status in counts if self._sql.format >= WORKFLOWS_FORMAT else ():
+        for status in counts:
             namespace = ""
             while (row := self._sql.row(query, (status.value, namespace))) is not None:
                 namespace = row[0]

@@ -45,7 +45,7 @@ BRANCH_TABLES: Final = (
         STRICT""",
     "CREATE INDEX branches_by_parent ON branches (parent, log)",
 )
-"""Tables of branches, added in format 4."""
+"""Tables of branches."""
 
 BRANCH_INSERT: Final = "INSERT INTO branches VALUES (?, ?, ?, ?, ?)"
 

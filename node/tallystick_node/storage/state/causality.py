@@ -39,7 +39,7 @@ OBSERVATION_TABLES: Final = (
         other_position INTEGER NOT NULL, sum INTEGER NOT NULL,
         PRIMARY KEY (log, other, seq)) STRICT, WITHOUT ROWID""",
 )
-"""Tables of observations, added in format 4.
+"""Tables of observations.
 
 A row with a negative `other` is a merge of that log. It needs no format of its own: copies of the database must be
 readable for older nodes, and there is none left when the first merge is recorded.

@@ -52,7 +52,7 @@ CONTEXT_TABLES: Final = (
         content BLOB NOT NULL, sum INTEGER NOT NULL,
         UNIQUE (guid, name)) STRICT""",
 )
-"""Tables of shared contexts, added in format 3."""
+"""Tables of shared contexts."""
 
 CONTEXT_SELECT: Final = (
     "SELECT guid, namespace, name, epoch, seal, actor, time_unix_ms, changed_unix_ms, position, fingerprint, schema,"

@@ -230,7 +230,7 @@ class Database:
             if may_work:
                 self._checkpoint()
 
-    def export(self, target: Path) -> SnapshotFile:
+    def export(self, target: Path, *, is_for_older: bool = False) -> SnapshotFile:
         """Copy the current database into a file and sync that. `apply` can run in the meantime.
 
         Raises:
@@ -239,7 +239,7 @@ class Database:
             DatabaseDamagedError: the database is damaged.
         """
         with self._copying() as sql:
-            return export(sql, target, lambda: self._background.is_paused)
+            return export(sql, target, lambda: self._background.is_paused, is_for_older=is_for_older)
 
     def rewrite(self, target: Path) -> None:
         """As `export`, but copy only the rows, without anything that is left of deleted ones."""

@@ -70,7 +70,7 @@ class DueWork(WorkflowRows):
             return min(due)
         later = [
             row
-            for time, which, by_time, _, allowed, value in (kinds if self.exist else ())
+            for time, which, by_time, _, allowed, value in kinds
             for workflow in work.workflows
             for row in self._sql.rows(
                 f"SELECT {time}, number FROM {by_time} WHERE namespace = ?2 AND workflow = ?3 AND {time} > +?4"
@@ -82,7 +82,7 @@ class DueWork(WorkflowRows):
 
     def _due(self, kind: Timed, work: Work, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
         """Return the times and numbers of the first rows that a worker can take until a time."""
-        if not (self.exist and limit):
+        if not limit:
             return []
         found, agents = list[tuple[int, int]](), work._replace(workflows=())
         for workflow in dict.fromkeys(work.workflows):

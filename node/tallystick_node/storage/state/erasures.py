@@ -22,7 +22,6 @@ from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.payloads import PAYLOAD_SELECT, payload_of
-from tallystick_node.storage.state.workflow_schema import WORKFLOWS_FORMAT
 
 _ROW: Final = (0, "erasures")
 _ERASED_KEYS: Final = -1
@@ -84,8 +83,7 @@ class SqlErasureTables:
     def payloads(self, command: EraseAgent) -> Sequence[PayloadRecord]:
         names = self._names(command)
         referred = f"position IN (SELECT payload FROM payload_refs WHERE log IN ({_LOGS}))"  # noqa: S608
-        removals = f"{_REMOVALS} UNION {_RELEASES}" if self._sql.format >= WORKFLOWS_FORMAT else _REMOVALS
-        released = f"{_RELEASED} AND touched_unix_ms IN ({removals})"
+        released = f"{_RELEASED} AND touched_unix_ms IN ({_REMOVALS} UNION {_RELEASES})"
         return [
             payload_of(self._sql, row)
             for which in (referred, released)

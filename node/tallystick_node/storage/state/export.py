@@ -19,6 +19,7 @@ from tallystick_node.storage.files import FileSystem, RealFiles
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.erasures import stored_count
 from tallystick_node.storage.state.meta import load_meta
+from tallystick_node.storage.state.migrations import revert
 
 STEP_PAGES: Final = 256
 """Pages copied in one step, 1 MiB. Between steps the copy can be stopped."""
@@ -37,8 +38,13 @@ class SnapshotFile:
     size_bytes: int
 
 
-def export(source: SqliteConnection, target: Path, should_stop: Callable[[], bool]) -> SnapshotFile:
+def export(
+    source: SqliteConnection, target: Path, should_stop: Callable[[], bool], *, is_for_older: bool = False
+) -> SnapshotFile:
     """Copy the data that `source` sees now, and replace an existing `target`. Call it on the thread of `source`.
+
+    Args:
+        is_for_older: give the copy a format that 0.4.0 reads.
 
     Raises:
         ExportStopped: `should_stop` returned True; the file was removed.
@@ -57,6 +63,9 @@ def export(source: SqliteConnection, target: Path, should_stop: Callable[[], boo
     try:
         meta = load_meta(source)  # starts the read transaction: later reads see the same data
         source.copy_to(target, STEP_PAGES, look)
+        if is_for_older:
+            with closing(SqliteConnection(target, busy_timeout_s=0)) as copy:
+                revert(copy)
         _sync(files, target)
         done = True
     finally:

@@ -38,7 +38,7 @@ LEASE_TABLES: Final = (
         PRIMARY KEY (namespace, agent, branch)) STRICT, WITHOUT ROWID""",
     "CREATE INDEX held_leases ON leases (namespace, agent, branch) WHERE change = 1",
 )
-"""Tables of leases, added in format 4."""
+"""Tables of leases."""
 
 LEASE_SELECT: Final = (
     "SELECT namespace, agent, branch, epoch, holder, ttl_ms, change, mark, acquired_unix_ms, changed_unix_ms,"

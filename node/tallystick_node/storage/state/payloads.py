@@ -54,7 +54,7 @@ PAYLOAD_TABLES: Final = (
         log INTEGER NOT NULL, seq INTEGER NOT NULL, payload INTEGER NOT NULL, sum INTEGER NOT NULL,
         PRIMARY KEY (log, seq, payload)) STRICT, WITHOUT ROWID""",
 )
-"""Tables of payloads, added in format 4.
+"""Tables of payloads.
 
 - Manifests and the contents of chunks have their own tables, because SQLite writes a changed row as a whole.
 - The content of a chunk is verified by its hash, a manifest by the id of its payload.

@@ -1,4 +1,4 @@
-"""Permits and the times of their queues in SQLite. These tables are part of format 6."""
+"""Permits and the times of their queues in SQLite."""
 
 from __future__ import annotations
 
@@ -67,16 +67,16 @@ class SqlPermitTables:
         note: Callable[[Target], None],
     ) -> None:
         self._sql, self._select, self._put, self._delete, self._note = sql, select, put, delete, note
-        self.reset(exist=False)
+        self.reset()
 
-    def reset(self, *, exist: bool) -> None:
+    def reset(self) -> None:
         """Load what is kept in memory from the database."""
         query = "SELECT number, awaited != '', namespace, agent, branch FROM permits"
-        rows = self._sql.rows(query) if exist else []
+        rows = self._sql.rows(query)
         self._of_agents = Counter(Target(*row[2:]) for row in rows)
         self.count = len(rows)
         self.awaiting: set[int] = {row[0] for row in rows if row[1]}
-        self.timed_queues = self._number("SELECT count(*) FROM permit_times") if exist else 0
+        self.timed_queues = self._number("SELECT count(*) FROM permit_times")
         self.changed = set[bytes]()
 
     def count_of(self, target: Target) -> int:

@@ -106,7 +106,7 @@ RETENTION_TABLES: Final = (
     """CREATE TABLE compacted (
         namespace TEXT PRIMARY KEY, position INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
 )
-"""Tables of retention, added in format 4.
+"""Tables of retention.
 
 - `kept_states` has the states that are retained permanently: those of anchors, pinned checkpoints and team checkpoints.
   The states in `snapshots` only make reads faster.

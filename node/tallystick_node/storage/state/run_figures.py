@@ -22,7 +22,6 @@ from tallystick_node.storage import limits
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.run_output import MINUTE_MS
-from tallystick_node.storage.state.workflow_schema import INDEXED_FORMAT
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
 _READY: Final = "runs INDEXED BY runs_ready WHERE ready_unix_ms > 0"
@@ -51,7 +50,7 @@ class RunFigures:
     ) -> Generator[None, None, dict[tuple[str, str], Backlog]]:
         """Return the backlogs by namespace and workflow, including the empty ones. An empty filter selects all."""
         found: dict[tuple[str, str], Backlog] = {}
-        sources = [_READY, _SCHEDULES, *[_KEPT] * (self._sql.format >= INDEXED_FORMAT)] if self._runs.exist else []
+        sources = (_READY, _SCHEDULES, _KEPT)
         for name in chain.from_iterable(self._workflows(each, namespace) for each in sources):
             if len(found) == limits.COUNTED_WORKFLOWS:
                 break
@@ -94,7 +93,7 @@ class RunFigures:
     def load_of(self, namespace: str, holder: str) -> int:
         """Count the runs that a worker executes."""
         query = f"SELECT count(*) FROM {_RUNNING} AND holder = ? AND namespace = ?"
-        return int(self._sql.rows(query, (holder, namespace))[0][0]) if self._runs.exist else 0
+        return int(self._sql.rows(query, (holder, namespace))[0][0])
 
     def held(self, namespace: str, prefix: str, agent: str) -> Generator[None, None, int]:
         """Count the runs that wait for a decision about their replay."""
@@ -110,7 +109,7 @@ class RunFigures:
         """Sum the usage since the minute of a time, by workflow. Also return the minute of the first figure, or 0."""
         sums, first_unix_ms = defaultdict[str, bytes](lambda: b"{}"), 0
         batches = self._batches("usage WHERE TRUE", (), "minute_unix_ms", since_unix_ms - MINUTE_MS, MAX_INTEGER)
-        for batch, values in batches if self._sql.format >= INDEXED_FORMAT else ():
+        for batch, values in batches:
             query = f"SELECT minute_unix_ms, workflow, figures FROM {batch} AND namespace = ? ORDER BY minute_unix_ms"
             for minute_unix_ms, workflow, figures in self._sql.rows(query, (*values, namespace)):
                 name = workflow if workflow in sums or len(sums) < limits.COUNTED_WORKFLOWS else ""
@@ -132,7 +131,7 @@ class RunFigures:
         # The range comes first, or SQLite could seek by the condition of a partial index instead.
         batch = source.replace("WHERE", f"WHERE {column} > ? AND {column} <= ? AND")
         find_end = f"SELECT {column} FROM {batch} ORDER BY {column} LIMIT 1 OFFSET {limits.RUNS_SUMMED_AT_ONCE}"
-        while self._runs.exist and after != upto:
+        while after != upto:
             (end,) = self._sql.row(find_end, (after, upto, *values)) or (upto,)
             yield batch, (after, end, *values)
             after = end

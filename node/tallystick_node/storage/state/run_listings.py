@@ -33,7 +33,7 @@ class RunListings(WorkflowRows):
     def listed(self, wanted: RunFilter, below: int, limit: int) -> tuple[Sequence[RunRecord], int]:
         """Return the newest matching runs below a number, and where to continue, or 0. A page can be short."""
         first, statuses = wanted.agent or wanted.prefix, sorted(set(map(int, wanted.statuses or RunStatus)))
-        if not (self.exist and first.startswith(wanted.prefix)):
+        if not first.startswith(wanted.prefix):
             return [], 0
         end = first + ("\x01" if wanted.agent else AFTER_ANY_NAME)
         values = (wanted.namespace, first, end, wanted.workflow, below or MAX_INTEGER)
@@ -45,7 +45,7 @@ class RunListings(WorkflowRows):
         by_end = f"SELECT number FROM runs INDEXED BY runs_ended WHERE status >= 4 AND ended_unix_ms {period}"
         select = "SELECT number FROM runs INDEXED BY {} WHERE namespace = ?1".format
         by_agent, by_status = select("runs_by_agent"), select("runs_by_status")
-        if wanted.workflow and self._is_indexed:
+        if wanted.workflow:
             by_status = f"{select('runs_by_workflow')} AND workflow = ?4"
         ordered = (
             [f"{by_agent} AND agent = ?2"]

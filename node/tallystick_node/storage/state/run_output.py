@@ -37,7 +37,6 @@ class RunOutput(WorkflowRows):
         self._put("run_output", (number, seq, int(event.kind), *event[1:]))
 
     def add_usage(self, target: Target, workflow: str, time_unix_ms: int, figures: Mapping[str, float]) -> None:
-        self.upgrade_format()
         key = (time_unix_ms - time_unix_ms % MINUTE_MS, target.namespace, target.agent, workflow)
         rows = self._select("usage", f"WHERE ({_USAGE_KEY}) = (?, ?, ?, ?)", *key)
         if not rows:  # Each new row removes a few expired ones, so no command removes many rows.
@@ -47,7 +46,7 @@ class RunOutput(WorkflowRows):
         self._put("usage", (*key, summed(rows[0][4] if rows else b"{}", figures)))
 
     def erase_usage(self, target: Target) -> None:
-        if self._is_indexed:
+        if self._is_linked:  # Before that, the deletion would be an event that older nodes did not make.
             self._delete("usage", AGENT, target.namespace, target.agent)
 
     def has_output(self, number: int, step: str, kind: OutputKind) -> bool:

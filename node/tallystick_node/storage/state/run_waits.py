@@ -11,6 +11,7 @@ from tallystick_node.core.workflows.records import Mark, RunRecord, RunStatus, W
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.workflow_rows import AGENT, WorkflowRows
+from tallystick_node.storage.state.workflow_schema import Stage, save_stage
 
 _UNTIL: Final = "substr(run_waits.name, instr(run_waits.name, '|') + 1)"
 _IS_COLLECTED: Final = f"""EXISTS (SELECT 1 FROM runs CROSS JOIN logs USING (namespace, agent) CROSS JOIN steps
@@ -29,10 +30,11 @@ _ABOVE_OPEN_RUNS: Final = f"""WITH RECURSIVE ancestors (number) AS (
 class RunWaits(WorkflowRows):
     """The part of `SqlWorkflowTables` for waits, marks and links."""
 
-    def upgrade_format(self) -> None:
-        """Also link the runs that were started without links, so that cancels and budgets reach their descendants."""
-        if not self._is_indexed:
-            super().upgrade_format()
+    def link_runs(self) -> None:
+        """Link the runs that were started without links, so that cancels and budgets reach their descendants."""
+        if not self._is_linked:
+            save_stage(self._sql, Stage.LINKED)
+            self._is_linked = True
             for namespace, above, number in self._sql.rows(_ABOVE_OPEN_RUNS):
                 self._link(namespace, above, number)
 
@@ -77,7 +79,7 @@ class RunWaits(WorkflowRows):
     def all_conditions(self) -> Sequence[Sequence[Any]]:
         """Return the namespace and the text of each condition that runs wait for."""
         query = f"SELECT DISTINCT namespace, name FROM run_waits WHERE kind = {WaitKind.VALUE}"
-        return self._sql.rows(query) if self.exist else []
+        return self._sql.rows(query)
 
     def conditions(self, namespace: str, prefix: str) -> Sequence[Sequence[Any]]:
         """Return the texts of the conditions with a prefix, each with the number of its runs."""

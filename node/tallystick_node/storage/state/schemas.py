@@ -45,7 +45,7 @@ SCHEMA_TABLES: Final = (
         sum INTEGER NOT NULL,
         PRIMARY KEY (log, seq)) STRICT, WITHOUT ROWID""",
 )
-"""Tables of schemas, added in format 4.
+"""Tables of schemas.
 
 - The checksum of a schema does not cover its text, but the hash of the text.
 - A log has a row for each mutation that changed the schema version of its state. So the version at any point is known,

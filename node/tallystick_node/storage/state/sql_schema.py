@@ -1,8 +1,8 @@
 """Tables and format of the state database.
 
 - `PRAGMA user_version` is the format. A newer one is refused, an older one is migrated when the database is opened. Any
-  change of the tables needs a new format. Nodes of two versions install copies of each other's state, so a new format
-  may be written only once the whole cluster runs a version that reads it (`Replica.version`).
+  change of the tables needs a new format. Nodes of two versions install copies of each other's state, so a copy may
+  have a new format only once every member reads it (`migrations.revert`).
 - Each row has a checksum of its columns (`checksums.py`).
 - Deleting an agent removes its rows and those of its branches, except for the event of the deletion and one row of
   `deletions`. Deleting a branch does the same for its rows.
@@ -23,21 +23,13 @@ from tallystick_node.storage.state.causality import OBSERVATION_TABLES
 from tallystick_node.storage.state.contexts import CONTEXT_TABLES
 from tallystick_node.storage.state.leases import LEASE_TABLES
 from tallystick_node.storage.state.meta import AppliedState, save_members, save_meta
-from tallystick_node.storage.state.migrations import FORMAT_2, check_tables, from_1_to_2, from_2_to_3, from_3_to_4
+from tallystick_node.storage.state.migrations import ADDED, FORMAT, OLDEST_FORMAT, migrate
 from tallystick_node.storage.state.payloads import PAYLOAD_TABLES
 from tallystick_node.storage.state.retention import RETENTION_TABLES
 from tallystick_node.storage.state.schemas import SCHEMA_TABLES
 from tallystick_node.storage.state.steps import STEP_TABLES
 from tallystick_node.storage.state.teams import TEAM_TABLES
-from tallystick_node.storage.state.workflow_schema import (
-    INDEXED_FORMAT,
-    INDEXED_TABLES,
-    WORKFLOW_TABLES,
-    WORKFLOWS_FORMAT,
-)
 
-FORMAT: Final = 4
-"""The format of a database until its first run, message or schedule, which makes it `WORKFLOWS_FORMAT`."""
 _PAGE_CACHE_KIB: Final = 8 * 1024
 
 _PRAGMAS: Final = (
@@ -48,10 +40,55 @@ _PRAGMAS: Final = (
     "PRAGMA temp_store = MEMORY",
 )
 
-FORMAT_3: Final = (*FORMAT_2, *CONTEXT_TABLES)
-"""The tables of format 3."""
+_LOG_TABLES: Final = (
+    """CREATE TABLE meta (
+        id INTEGER PRIMARY KEY CHECK (id = 1),
+        applied_index INTEGER NOT NULL, applied_term INTEGER NOT NULL,
+        position INTEGER NOT NULL, digest BLOB NOT NULL,
+        last_log INTEGER NOT NULL, agents INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE members (
+        id INTEGER PRIMARY KEY CHECK (id = 1), members BLOB, sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE logs (
+        number INTEGER PRIMARY KEY,
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL,
+        seq INTEGER NOT NULL, hash BLOB NOT NULL, time_unix_ms INTEGER NOT NULL, position INTEGER NOT NULL,
+        checkpoint TEXT NOT NULL, log_bytes INTEGER NOT NULL, state_bytes INTEGER NOT NULL,
+        first_key INTEGER NOT NULL, next_key INTEGER NOT NULL,
+        newest_seq INTEGER NOT NULL, newest_cost INTEGER NOT NULL,
+        kept_seq INTEGER NOT NULL, kept_cost INTEGER NOT NULL, sum INTEGER NOT NULL,
+        UNIQUE (namespace, agent, branch)) STRICT""",
+    """CREATE TABLE events (
+        position INTEGER PRIMARY KEY,
+        log INTEGER NOT NULL, kind INTEGER NOT NULL, seq INTEGER NOT NULL, time_unix_ms INTEGER NOT NULL,
+        actor TEXT NOT NULL, hash BLOB NOT NULL, body BLOB NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    "CREATE UNIQUE INDEX mutations ON events (log, seq) WHERE kind = 1",
+    """CREATE TABLE checkpoints (
+        position INTEGER PRIMARY KEY,
+        log INTEGER NOT NULL, seq INTEGER NOT NULL, name TEXT NOT NULL, step INTEGER NOT NULL,
+        metadata BLOB NOT NULL, pending_calls BLOB NOT NULL, state_digest BLOB NOT NULL,
+        sum INTEGER NOT NULL,
+        UNIQUE (log, name)) STRICT""",
+    "CREATE INDEX checkpoints_by_seq ON checkpoints (log, seq, position)",
+    "CREATE INDEX checkpoints_by_position ON checkpoints (log, position)",
+    """CREATE TABLE deletions (
+        position INTEGER PRIMARY KEY,
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL, key TEXT, fingerprint BLOB,
+        sum INTEGER NOT NULL) STRICT""",
+    "CREATE INDEX deletions_by_key ON deletions (namespace, agent, key) WHERE key IS NOT NULL",
+    """CREATE TABLE keys (
+        log INTEGER NOT NULL, key TEXT NOT NULL, number INTEGER NOT NULL,
+        fingerprint BLOB NOT NULL, position INTEGER NOT NULL, mutations INTEGER NOT NULL,
+        sum INTEGER NOT NULL,
+        PRIMARY KEY (log, key)) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE snapshots (
+        log INTEGER NOT NULL, seq INTEGER NOT NULL, hash BLOB NOT NULL, digest BLOB NOT NULL, state BLOB NOT NULL,
+        sum INTEGER NOT NULL,
+        UNIQUE (log, seq)) STRICT""",
+)
 
-_NEW_TABLES: Final = (
+_TABLES: Final = (
+    *_LOG_TABLES,
+    *CONTEXT_TABLES,
     *LEASE_TABLES,
     *STEP_TABLES,
     *BRANCH_TABLES,
@@ -61,17 +98,11 @@ _NEW_TABLES: Final = (
     *RETENTION_TABLES,
     *SCHEMA_TABLES,
 )
-"""Tables that format 4 added."""
-
-_TABLES: Final = (*FORMAT_3, *_NEW_TABLES)
-_LATER_TABLES: Final = {
-    WORKFLOWS_FORMAT: WORKFLOW_TABLES,
-    INDEXED_FORMAT: (*WORKFLOW_TABLES, *INDEXED_TABLES),
-}
+"""The tables of `OLDEST_FORMAT`. A database is compared with this exact text."""
 
 
 def open_sql(path: Path, *, busy_timeout_s: float) -> SqliteConnection:
-    """Connect to a database, and create its tables if it is new.
+    """Connect to a database, and create its tables if it is new, or migrate them.
 
     Raises:
         UnknownFormatError: a newer version wrote it.
@@ -91,65 +122,59 @@ def migrate_copy(path: Path) -> None:
         DiskFullError: there is no space for the migration.
     """
     with closing(SqliteConnection(path, busy_timeout_s=0, is_frozen=True)) as sql:
-        is_older = 0 < sql.format < FORMAT
+        is_older = OLDEST_FORMAT <= sql.format < FORMAT
     if is_older:
         open_sql(path, busy_timeout_s=0).close()  # closing it moves the WAL into the file
 
 
 def open_read_only(path: Path) -> SqliteConnection:
-    """Connect to a database of the current format that nothing changes. Creates no other files next to it.
+    """Connect to a database that nothing changes, without migrating it. Creates no other files next to it.
 
     Raises:
         UnknownFormatError: another version wrote it.
         DatabaseDamagedError: it is not a state database.
     """
     with close_on_error(SqliteConnection(path, busy_timeout_s=0, is_frozen=True)) as sql:
-        found = sql.format
-        if not FORMAT <= found <= INDEXED_FORMAT:
-            raise UnknownFormatError(
-                f"{path} has format {found}, but this version accepts copies of {FORMAT} to {INDEXED_FORMAT}"
-            )
         _check_tables(sql)
         return sql
 
 
 def prepare(sql: SqliteConnection) -> None:
     """Set up a new connection as `open_sql` does, and raise the same errors."""
-    found = sql.format
-    if found > INDEXED_FORMAT:
-        raise UnknownFormatError(
-            f"{sql.path} has format {found}, but this version reads formats up to {INDEXED_FORMAT}"
-        )
+    if found := sql.format:
+        _check_format(sql, found)
     sql.set_up(_PRAGMAS)
     if found < FORMAT:
         sql.execute("BEGIN IMMEDIATE")
-        _make(sql, sql.format)
-        sql.execute(f"PRAGMA user_version = {FORMAT}")
+        if (found := sql.format) == 0:  # Another connection may have been faster.
+            _create(sql)
+        elif found < FORMAT:
+            _check_tables(sql)
+            migrate(sql, found)
         sql.execute("COMMIT")
     _check_tables(sql)
 
 
+def _check_format(sql: SqliteConnection, found: int) -> None:
+    if not OLDEST_FORMAT <= found <= FORMAT:
+        raise UnknownFormatError(
+            f"{sql.path} has format {found}, but this version reads formats {OLDEST_FORMAT} to {FORMAT}"
+        )
+
+
 def _check_tables(sql: SqliteConnection) -> None:
-    sql.execute("BEGIN")  # Another connection may add the tables of workflows between the two reads.
-    try:
-        check_tables(sql, (*_TABLES, *_LATER_TABLES.get(sql.format, ())))
-    finally:
-        if sql.in_transaction:
-            sql.execute("ROLLBACK")
+    """Raise DatabaseDamagedError if the database does not have exactly the tables and indexes of its format."""
+    _check_format(sql, found := sql.format)
+    wanted = [*_TABLES, *(each for number, added in ADDED.items() if number <= found for each in added)]
+    if sorted(row[0] for row in sql.rows("SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL")) != sorted(wanted):
+        raise DatabaseDamagedError(sql.path, "its tables do not match its format")
 
 
-def _make(sql: SqliteConnection, found: int) -> None:
-    """Create the tables, or migrate those of an older format. Does nothing if another connection was faster."""
-    if found == 1:
-        from_1_to_2(sql)
-    if found in {1, 2}:
-        from_2_to_3(sql, CONTEXT_TABLES)
-    if found in {1, 2, 3}:
-        from_3_to_4(sql, FORMAT_3, _NEW_TABLES)
-    elif found == 0:
-        if sql.row("SELECT name FROM sqlite_schema LIMIT 1") is not None:
-            raise DatabaseDamagedError(sql.path, "it has tables but no format")
-        for statement in _TABLES:
-            sql.execute(statement)
-        save_meta(sql, AppliedState(0, 0, 0, START_DIGEST, 0, 0))
-        save_members(sql, None)
+def _create(sql: SqliteConnection) -> None:
+    if sql.row("SELECT name FROM sqlite_schema LIMIT 1") is not None:
+        raise DatabaseDamagedError(sql.path, "it has tables but no format")
+    for statement in _TABLES:
+        sql.execute(statement)
+    save_meta(sql, AppliedState(0, 0, 0, START_DIGEST, 0, 0))
+    save_members(sql, None)
+    migrate(sql, OLDEST_FORMAT)

@@ -44,7 +44,7 @@ STEP_TABLES: Final = (
         PRIMARY KEY (log, begun_seq)) STRICT, WITHOUT ROWID""",
     "CREATE INDEX ended_turns ON turns (log, ended_seq) WHERE ended_seq > 0",
 )
-"""Tables of steps and turns, added in format 4.
+"""Tables of steps and turns.
 
 Each attempt and each turn has a row, so their status at any point of a log is known. A branch needs that for the
 history that it shares with its parent.

@@ -40,7 +40,7 @@ TEAM_TABLES: Final = (
     "CREATE INDEX team_checkpoints_by_position ON team_checkpoints (namespace, position)",
     "CREATE INDEX events_of_deleted_cuts ON events (seq) WHERE kind = 17",  # by the position of the team checkpoint
 )
-"""Tables of teams, added in format 4. The members are in one column, because they are always read together."""
+"""Tables of teams. The members are in one column, because they are always read together."""
 
 _TEAM_SELECT: Final = (
     "SELECT position, namespace, name, prefix, branch, actor, time_unix_ms, fingerprint, hash, metadata, bound, sum"

@@ -16,12 +16,11 @@ from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.due_rows import DueRows
 from tallystick_node.storage.state.permits import SqlPermitTables
 from tallystick_node.storage.state.workflow_schema import (
-    INDEXED_FORMAT,
-    INDEXED_TABLES,
-    WORKFLOW_TABLES,
-    WORKFLOWS_FORMAT,
+    Stage,
     checked_row,
+    load_stage,
     portable,
+    save_stage,
 )
 
 AGENT: Final = "namespace = ? AND agent = ?"
@@ -71,7 +70,7 @@ class WorkflowRows:
         self._answers: dict[object, object] = {}
         self._answered_at = 0
         self._changed_agents: dict[Target, set[WorkerNews]] | None = {}
-        self.exist = self.may_have_pending = self.may_have_budgets = self._is_indexed = False
+        self.exist = self.may_have_pending = self.may_have_budgets = self._is_linked = False
         self.woken = 0
         self.new_conditions: Final = set[tuple[str, str]]()
         self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
@@ -79,10 +78,11 @@ class WorkflowRows:
 
     def reset(self) -> None:
         """Load what is kept in memory from the database."""
-        self.exist = self.may_have_pending = self._sql.format >= WORKFLOWS_FORMAT
-        self._is_indexed = self._sql.format >= INDEXED_FORMAT
-        self.permits.reset(exist=self._is_indexed)
-        self.may_have_budgets = self._is_indexed and self._sql.row("SELECT 1 FROM budgets LIMIT 1") is not None
+        stage = load_stage(self._sql)
+        self.exist = self.may_have_pending = stage > Stage.UNUSED
+        self._is_linked = stage is Stage.LINKED
+        self.permits.reset()
+        self.may_have_budgets = self._sql.row("SELECT 1 FROM budgets LIMIT 1") is not None
         self._records.clear()
         self._records_by_id.clear()
         self._due_rows.forget()
@@ -95,17 +95,8 @@ class WorkflowRows:
 
     def create(self) -> None:
         if not self.exist:
-            for statement in WORKFLOW_TABLES:
-                self._sql.execute(statement)
-            self._sql.execute(f"PRAGMA user_version = {WORKFLOWS_FORMAT}")
+            save_stage(self._sql, Stage.UNLINKED)
             self.exist = True
-
-    def upgrade_format(self) -> None:
-        if not self._is_indexed:
-            for statement in INDEXED_TABLES:
-                self._sql.execute(statement)
-            self._sql.execute(f"PRAGMA user_version = {INDEXED_FORMAT}")
-            self._is_indexed = True
 
     @property
     def is_paused(self) -> bool:
@@ -167,7 +158,7 @@ class WorkflowRows:
         return cast("T", self._answers[key])
 
     def _runs(self, which: str, *values: Value) -> list[RunRecord]:
-        numbers = self._repeated(self._sql.rows, f"SELECT number FROM runs {which}", values) if self.exist else ()
+        numbers = self._repeated(self._sql.rows, f"SELECT number FROM runs {which}", values)
         return [self._indexed(number) for (number,) in numbers]
 
     def _indexed(self, number: int) -> RunRecord:
@@ -189,11 +180,11 @@ class WorkflowRows:
 
     def _select(self, table: str, which: str, *values: Value) -> list[list[Any]]:
         """Return rows without their checksums, which are verified."""
-        rows = self._sql.rows(f"SELECT * FROM {table} {which}", values) if self.exist else ()
+        rows = self._sql.rows(f"SELECT * FROM {table} {which}", values)
         return [checked_row(self._sql, table, row) for row in rows]
 
     def _number(self, query: str, *values: Value) -> int:
-        row = self._repeated(self._sql.row, query, values) if self.exist else None
+        row = self._repeated(self._sql.row, query, values)
         return 0 if row is None else int(row[0])
 
     def _put(self, table: str, row: Sequence[Value]) -> None:

@@ -1,25 +1,20 @@
 """The SQLite tables of runs, their output, inboxes and schedules, and the checks of their rows.
 
-These tables make the format 5 of the database. The first command that needs them creates them, so a database keeps the
-format 4 for as long as an older node may have to read a copy of it. Format 6 is added in the same way.
-
 A database is compared with the exact text of these statements when it opens, so even their spaces must not change.
 """
 # ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Sequence
 from contextlib import closing
 from typing import Any, Final
 
-from tallystick_node.storage.checksums import check_sum
+from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.permits import PERMIT_TABLES
-
-WORKFLOWS_FORMAT: Final = 5
-INDEXED_FORMAT: Final = 6
 
 WORKFLOW_TABLES: Final = (
     """CREATE TABLE workflows (
@@ -100,31 +95,55 @@ INDEXED_TABLES: Final = (
     STRICT, WITHOUT ROWID""",
     *PERMIT_TABLES,
 )
-"""The tables and indexes that `INDEXED_FORMAT` adds."""
+
+STAGE_TABLE: Final = """CREATE TABLE workflow_stage (
+    id INTEGER PRIMARY KEY CHECK (id = 1), stage INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT"""
 
 TABLES_OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
 TABLES_OF_AGENTS: Final = ("runs", "messages", "schedules")
 
 
+class Stage(enum.IntEnum):
+    """How far the log has used workflows. Replicas agree on it, since the events of some commands depend on it."""
+
+    UNUSED = 0
+    """There never was a run, a message, a schedule or a permit."""
+    UNLINKED = 1
+    """Runs have no links to their descendants yet, and no usage is kept. Release 0.3.0 stays at this stage."""
+    LINKED = 2
+
+
+def load_stage(sql: SqliteConnection) -> Stage:
+    """Return the stored stage. Raises DatabaseDamagedError if it is missing or damaged."""
+    if (row := sql.row("SELECT * FROM workflow_stage")) is None:
+        raise DatabaseDamagedError(sql.path, "the row of workflow_stage is missing")
+    return Stage(checked_row(sql, "workflow_stage", row)[1])
+
+
+def save_stage(sql: SqliteConnection, stage: Stage) -> None:
+    """Store the stage. That is no change for the digest."""
+    sql.execute("INSERT OR REPLACE INTO workflow_stage VALUES (1, ?, ?)", (int(stage), row_sum(1, int(stage))))
+
+
 def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
-    if sql.format < WORKFLOWS_FORMAT:
-        return
-    later = ("budgets", "usage", "permits", "permit_times") if sql.format >= INDEXED_FORMAT else ()
-    others = ("workflows", *later, "pending_cancels", "pending_wakes", "payload_releases")
-    for table in (*others, *TABLES_OF_AGENTS, *TABLES_OF_RUNS):
+    present = {name for (name,) in sql.rows("SELECT name FROM sqlite_schema")}  # A backup can have an older format.
+    if "workflow_stage" in present:
+        load_stage(sql)
+    others = ("workflows", "budgets", "usage", "permits", "permit_times", "pending_cancels", "pending_wakes")
+    for table in sorted(present.intersection((*others, "payload_releases", *TABLES_OF_AGENTS, *TABLES_OF_RUNS))):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 checked_row(sql, table, row)
     unpaired = [
-        *(["permits WHERE run AND run NOT IN (SELECT number FROM runs WHERE status < 4)"] if later else []),
+        "permits WHERE run AND run NOT IN (SELECT number FROM runs WHERE status < 4)",
         "runs WHERE NOT EXISTS (SELECT 1 FROM run_texts WHERE run = number AND which = 1)",
         *(f"{table} WHERE run NOT IN (SELECT number FROM runs)" for table in TABLES_OF_RUNS),
         *(f"{table} WHERE (namespace, agent) NOT IN (SELECT namespace, agent FROM logs)" for table in TABLES_OF_AGENTS),
     ]
     for which in unpaired:
-        if sql.row(f"SELECT 1 FROM {which} LIMIT 1") is not None:
-            raise DatabaseDamagedError(sql.path, f"a row of {which.split()[0]} has no matching row in another table")
+        if (table := which.split()[0]) in present and sql.row(f"SELECT 1 FROM {which} LIMIT 1") is not None:
+            raise DatabaseDamagedError(sql.path, f"a row of {table} has no matching row in another table")
 
 
 def checked_row(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[Any]:

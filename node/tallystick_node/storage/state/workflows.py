@@ -113,7 +113,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
         query = "SELECT DISTINCT holder FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ? LIMIT ?"
-        return [row[0] for row in self._repeated(self._sql.rows, query, (namespace, limit))] if self.exist else []
+        return [row[0] for row in self._repeated(self._sql.rows, query, (namespace, limit))]
 
     def first_pending_cancel(self, parent: int = 0) -> PendingCancel | None:
         which = "WHERE parent BETWEEN ? AND ? ORDER BY parent LIMIT 1"
@@ -224,7 +224,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
     def keys_of(self, target: Target, limit: int) -> Sequence[str]:
         runs = self._runs(f"INDEXED BY runs_by_agent WHERE {AGENT} ORDER BY number DESC LIMIT ?", *target[:2], limit)
         query = f"SELECT key FROM messages WHERE {AGENT} ORDER BY number DESC LIMIT ?"
-        keys = [row[0] for row in self._sql.rows(query, (*target[:2], limit))] if self.exist else []
+        keys = [row[0] for row in self._sql.rows(query, (*target[:2], limit))]
         return [*keys, *(key for run in runs for key in (run.id, run.continued_by) if key)]
 
     def add_release(self, target: Target, time_unix_ms: int) -> None:
@@ -253,7 +253,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         return [row[0] for row in self._sql.rows(query, target[:2])] if self.may_have_budgets else ()
 
     def save_budget(self, budget: Budget) -> None:
-        self.upgrade_format()
+        self.link_runs()
         self._put("budgets", [int(each) if isinstance(each, int) else each for each in budget])
         self.may_have_budgets = True
 

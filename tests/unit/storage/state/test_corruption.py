@@ -196,14 +196,14 @@ def _written(path: Path, commands: list[Command], filled: int, asked: Sequence[R
             for name in tables
             if connection.execute(f"SELECT count(*) FROM {name}").fetchone() == (0,)  # noqa: S608
         ]
-        assert len(tables) - len(empty) == filled
+        assert len(tables) - len(empty) == filled + 1  # `workflow_stage` always has its row
         connection.execute("PRAGMA journal_mode = DELETE")
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         connection.execute("VACUUM")
         connection.execute("PRAGMA journal_mode = WAL")
         pages = connection.execute("SELECT tbl_name, rootpage FROM sqlite_schema").fetchall()
     data = path.read_bytes()
-    assert len(data) < 60_000
+    assert len(data) < 90_000
     return Sound(data, frozenset(page for name, page in pages if name in empty), asked)
 
 

@@ -20,8 +20,8 @@ from tallystick_node.core.state_machine import Command
 from tallystick_node.core.types import Operation, OperationKind, Refusal
 from tallystick_node.storage.errors import UnknownFormatError
 from tallystick_node.storage.state.database import Database, Entry
+from tallystick_node.storage.state.migrations import FORMAT
 from tallystick_node.storage.state.queries import At, AtCheckpoint, AtSeq, AtTime, Head
-from tallystick_node.storage.state.workflow_schema import INDEXED_FORMAT
 from tests.unit.storage.state.helpers import append, apply_each, checkpoint, delete_agent, rows_digest, set_op, target
 
 
@@ -309,8 +309,8 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     Database.open(path).close()
     with closing(sqlite3.connect(path)) as connection:
-        connection.execute(f"PRAGMA user_version = {INDEXED_FORMAT + 1}")
-    with pytest.raises(UnknownFormatError, match=f"format {INDEXED_FORMAT + 1}"):
+        connection.execute(f"PRAGMA user_version = {FORMAT + 1}")
+    with pytest.raises(UnknownFormatError, match=f"format {FORMAT + 1}"):
         Database.open(path)
 
 

@@ -20,7 +20,7 @@ from tallystick_node.storage.state.queries import AtSeq, Head
 from tests.plugins.encrypted_databases import plain_only
 from tests.unit.storage.state.helpers import append, apply_each, checkpoint, rows_digest, set_op, target
 
-FEW_PAGES = 90
+FEW_PAGES = 135
 
 
 def history() -> list[Command]:

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tallystick_node.core.contexts import CreateContext
-from tallystick_node.core.leases import AcquireLease
 from tallystick_node.core.logs import AppendResult, DeleteResult
-from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Command
-from tallystick_node.core.teams import TakeTeamCheckpoint
-from tallystick_node.storage.encryption.databases import database_key
+from tallystick_node.core.workflows.runs import StartRun
+from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
+from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.database import Database
-from tallystick_node.storage.state.migrations import FORMAT_1, FORMAT_2
+from tallystick_node.storage.state.migrations import FORMAT, revert
 from tallystick_node.storage.state.queries import AtSeq, Head
-from tallystick_node.storage.state.sql_schema import FORMAT_3
+from tallystick_node.storage.state.sql_schema import open_read_only
+from tallystick_node.storage.state.verify import verify
+from tallystick_node.versions import Since
 from tests.unit.storage.state.helpers import (
     START_MS,
     append,
@@ -31,8 +32,12 @@ from tests.unit.storage.state.helpers import (
     target,
 )
 
-FORMATS = {1: FORMAT_1, 2: FORMAT_2, 3: FORMAT_3}
-"""The tables of older formats."""
+FORMATS = {
+    4: [],
+    5: [StartRun(START_MS, target("w"), "r", "flow", b"{}")],
+    6: [StartRun(START_MS, target("w"), "r", "flow", b"{}", has_marks=True)],
+}
+"""The commands that gave a database each format in 0.4.0."""
 
 
 def history() -> list[Command]:
@@ -50,33 +55,16 @@ def history() -> list[Command]:
 
 
 def to_format(path: Path, number: int) -> None:
-    """Rewrites a database as the builds that knew an older format would have written it, by their own statements."""
-    sums = "sum" if number == 1 else ""
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.execute("PRAGMA journal_mode = DELETE")
-        newer = [row[0] for row in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
-        columns = {
-            table: ", ".join(row[1] for row in connection.execute(f"PRAGMA table_info({table})") if row[1] != sums)
-            for table in newer
-        }
-    newer_path = path.rename(path.with_name("newer"))
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.execute("PRAGMA journal_mode = WAL")
-        for statement in FORMATS[number]:
-            connection.execute(statement)
-        if key := database_key(newer_path):
-            connection.execute("ATTACH ? AS newer KEY ?", (str(newer_path), f"x'{key.key.hex()}'"))
-        else:
-            connection.execute("ATTACH ? AS newer", (str(newer_path),))
-        for (table,) in connection.execute("SELECT name FROM main.sqlite_schema WHERE type = 'table'").fetchall():
-            connection.execute(f"INSERT INTO main.{table} SELECT {columns[table]} FROM newer.{table}")  # noqa: S608
-        connection.execute(f"PRAGMA user_version = {number}")
-    newer_path.unlink()
+    with closing(SqliteConnection(path, busy_timeout_s=0)) as sql:
+        revert(sql)
+    with closing(open_read_only(path)) as sql:  # It compares the tables with those of the format.
+        assert sql.format == number
+        verify(sql)
 
 
-def filled(path: Path) -> None:
+def filled(path: Path, number: int = 4) -> None:
     database = Database.open(path)
-    apply_each(database, *history())
+    apply_each(database, *history(), *FORMATS[number])
     database.close()
 
 
@@ -84,13 +72,13 @@ def filled(path: Path) -> None:
 @pytest.mark.parametrize("number", FORMATS)
 def test_an_older_format_becomes_what_this_build_would_have_written(tmp_path: Path, number: int) -> None:
     twin, path = tmp_path / "twin.db", tmp_path / "state.db"
-    filled(twin)
-    filled(path)
+    filled(twin, number)
+    filled(path, number)
     to_format(path, number)
     database = Database.open(path)
     assert rows_digest(path) == rows_digest(twin)
     assert (database.members,) == (None,)
-    assert database.applied_index == len(history())
+    assert database.applied_index == len(history()) + len(FORMATS[number])
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     other = Database.open(twin)
@@ -111,32 +99,27 @@ def test_an_older_format_becomes_what_this_build_would_have_written(tmp_path: Pa
 
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("number", FORMATS)
-def test_an_empty_database_of_an_older_format(tmp_path: Path, number: int) -> None:
+async def test_a_copy_has_the_older_format_until_every_member_reads_the_new_one(tmp_path: Path, number: int) -> None:
     path = tmp_path / "state.db"
-    Database.open(path).close()
-    to_format(path, number)
-    database = Database.open(path)
-    assert (database.applied_index, database.position, database.members) == (0, 0, None)
-    apply_each(
-        database,
-        append([set_op("/n", "1")]),
-        CreateContext(START_MS, "demo", "plan", bytes(16)),
-        AcquireLease(START_MS, target(), "w", 1000),
-        TakeTeamCheckpoint(START_MS, "demo", "cut", b"f"),
-        RegisterSchema(START_MS, "demo", Subject(SubjectKind.EVENT, "seen"), 1, b"{}"),
-    )
-    assert database.reads.registry.newest_version("demo", Subject(SubjectKind.EVENT, "seen")) == 1
-    assert len(database.reads.teams.checkpoints("demo", 0, 10).items) == 1
-    assert database.reads.contexts.named("demo", "plan") is not None
-    assert database.reads.leases.held_count == 1
-    database.close()
+    filled(path, number)
+    with closing(Database.open(path)) as database:
+        for version, expected in ((Since.STATE_FORMAT_7 - 1, number), (Since.STATE_FORMAT_7, FORMAT)):
+            async with SnapshotCopies(tmp_path, database, pytest.fail, partial(int, version)).open(0) as copy:
+                assert copy.size_bytes == copy.path.stat().st_size
+                assert not Path(f"{copy.path}-wal").exists()  # noqa: ASYNC240
+                with closing(open_read_only(copy.path)) as sql:
+                    assert sql.format == expected
+                Database.open(copy.path).close()
+                assert rows_digest(copy.path) == rows_digest(path)
 
 
 @pytest.mark.slow
 def test_no_room_to_migrate_leaves_the_old_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "state.db"
     filled(path)
-    to_format(path, 1)
+    to_format(path, 4)
+    with closing(SqliteConnection(path, busy_timeout_s=0)) as sql:
+        sql.execute("VACUUM")
     before = rows_digest(path)
     with monkeypatch.context() as patched:
         patched.setattr("tallystick_node.storage.state.sql_schema._PRAGMAS", ("PRAGMA max_page_count = 30",))
@@ -149,7 +132,7 @@ def test_no_room_to_migrate_leaves_the_old_database(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("claimed", [0, 1, 2, 3])
+@pytest.mark.parametrize("claimed", [0, 4, 5, 6])
 def test_a_wrong_format_is_damage(tmp_path: Path, claimed: int) -> None:
     path = tmp_path / "state.db"
     filled(path)

@@ -26,10 +26,10 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
-from tallystick_node.storage.state import run_listings, workflow_rows, workflow_schema
+from tallystick_node.storage.state import run_listings, workflow_rows
 from tallystick_node.storage.state.database import Database
-from tallystick_node.storage.state.sql_schema import FORMAT
 from tallystick_node.storage.state.verify import verify
+from tallystick_node.storage.state.workflow_schema import Stage, load_stage
 from tests.cluster.harness.planted import files_with
 from tests.unit.storage.encryption.database_helpers import BOTH, PLANTED
 from tests.unit.storage.state.helpers import START_MS, append, delete_agent, set_op, target
@@ -138,18 +138,18 @@ def test_the_format_changes_only_with_the_first_row(store):
             schedules.FireSchedule(NOW, target(), "s", 1, 2),
         ]
     )
-    assert (store.database._sql.format, store.database.position) == (FORMAT, 1)
+    assert (load_stage(store.database._sql), store.database.position) == (Stage.UNUSED, 1)
     assert store.rows.first_due(Work("demo", ["w"], "a", ""), NOW) is None
     store.start()
-    assert store.database._sql.format == workflow_schema.WORKFLOWS_FORMAT
+    assert load_stage(store.database._sql) is Stage.UNLINKED
     store.start("b", has_marks=True)
-    assert store.database._sql.format == workflow_schema.INDEXED_FORMAT
+    assert load_stage(store.database._sql) is Stage.LINKED
     assert [run.agent for run in store.rows.listed(run_listings.RunFilter("demo", workflow="w"), 0, 9)[0]] == ["b", "a"]
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("room_pages", [0, 12, 60], ids=["no table", "some tables", "all tables"])
-def test_a_full_disk_undoes_the_new_tables(store, tmp_path, room_pages):
+@pytest.mark.parametrize("room_pages", [0, 60])
+def test_a_full_disk_undoes_the_first_use_of_workflows(store, tmp_path, room_pages):
     commands = [start(), replace(start("b"), arguments=b'"%b"' % (b"x" * 400_000)), claim(limit=2)]
     with closing(Store(tmp_path / "full.db", waiting_commands=10)) as full:
         for each in (store, full):
@@ -158,7 +158,7 @@ def test_a_full_disk_undoes_the_new_tables(store, tmp_path, room_pages):
         sql.execute(f"PRAGMA max_page_count = {sql.row('PRAGMA page_count')[0] + room_pages}")
         with pytest.raises(DiskFullError):
             full.all(commands)
-        assert (sql.format, full.rows.run(target(), "r")) == (FORMAT, None)
+        assert (load_stage(sql), full.rows.run(target(), "r")) == (Stage.UNUSED, None)
         sql.execute("PRAGMA max_page_count = 100000")
         assert full.all(commands) == store.all(commands)
         assert full.database.digest == store.database.digest
