@@ -7,8 +7,10 @@ framework's own way. The user's message chooses one of the `SCRIPTS`.
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import math
+import weakref
 from collections import Counter
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -148,6 +150,19 @@ class DurableScenario:
             assert (usage["input_tokens"], usage["output_tokens"]) == (3 * INPUT_TOKENS, 3 * OUTPUT_TOKENS)
 
         simulate(scenario)
+
+    @pytest.mark.slow
+    def test_a_turn_does_not_keep_its_simulated_cluster_alive(self):
+        loops = []
+
+        async def scenario(cluster, client):
+            loops.append(weakref.ref(cluster.loop))
+            await client.agent("ann").run(self.turn, "twice")
+
+        for _ in range(2):  # pysyncobj keeps the clock of the last cluster.
+            simulate(scenario)
+        gc.collect()
+        assert loops[0]() is None
 
     @pytest.mark.slow
     @pytest.mark.parametrize(("text", "is_repeated"), [("again", True), ("buy", False), ("twice", False)])

@@ -1,14 +1,15 @@
 """`setup` and `close` in the forms that programs for other savers and stores have, and never closing."""
 
 import asyncio
-import gc
-import threading
+import subprocess
+import sys
 
 import pytest
 
 from tallystick import Unavailable
 from tallystick.integrations.langgraph import TallystickSaver, TallystickStore
-from tests.integrations.langgraph.graphs import chain, say, thread
+from tests.cluster.harness.docs import ROOT
+from tests.integrations.langgraph.graphs import thread
 from tests.wait import until
 
 
@@ -35,17 +36,33 @@ def test_setup_and_close_may_be_run_as_coroutines(saver):
     asyncio.run(saver.close())
 
 
-async def test_savers_that_are_never_closed_leave_no_tasks_or_threads(endpoints, namespace):
-    tasks, threads = asyncio.all_tasks(), set(threading.enumerate())
+NEVER_CLOSES = """
+import asyncio, gc, sys, threading
+from tallystick.integrations.langgraph import TallystickSaver
+from tests.integrations.langgraph.graphs import chain, say, thread
+from tests.wait import until
+
+def has_ended():
+    gc.collect()
+    return len(asyncio.all_tasks()) == 1 and all(each.name != "tallystick" for each in threading.enumerate())
+
+async def main(endpoints, namespace):
     for _ in range(3):
         graph = chain(TallystickSaver(endpoints, namespace=namespace), a=say("a"))
         await graph.ainvoke({"log": []}, thread())
         assert graph.get_state(thread()).values
+    assert not has_ended()
     del graph
-
-    def has_ended():
-        gc.collect()
-        new = {each.name for each in set(threading.enumerate()) - threads}
-        return asyncio.all_tasks() <= tasks and "tallystick" not in new
-
     await until(has_ended, "the end of the savers' tasks and threads")
+
+gc.freeze()
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+def test_savers_that_are_never_closed_leave_no_tasks_or_threads(endpoints, namespace):
+    """It has a process of its own, since a collection here would also scan all that earlier tests have left."""
+    command = [sys.executable, "-W", "error::ResourceWarning", "-c", NEVER_CLOSES, endpoints, namespace]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+    assert "ResourceWarning" not in ended.stderr

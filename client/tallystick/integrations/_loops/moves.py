@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import NamedTuple
+from weakref import proxy
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.notes import BEGUN, Note
@@ -34,7 +35,8 @@ class Moves:
     """The changes to the turns of one agent and key in a scope. One note has them all, so that each is atomic."""
 
     def __init__(self, scope: Scope, kind: str, key: str) -> None:
-        self._notes, self._key = scope.run.replay.notes, digest_of(["moves", scope.id, kind, key])
+        self._notes = proxy(scope.run.replay.notes)  # A `Series` lasts as long as its scope, and must not keep it.
+        self._key = digest_of(["moves", scope.id, kind, key])
 
     @property
     def displaced(self) -> list[Displaced]:
