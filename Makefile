@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -64,29 +64,31 @@ test-under-load: setup   ## the tests with real nodes ROUNDS times, while every 
 test-long: setup   ## the long tests alone: searches over seeds, every byte changed; or ONLY=workflows
 	$(if $(ONLY),$(SUBJECTS),$(BIN)/python -m pytest) -m long
 
+# The targets below include their long tests, unless you pass MARKS='not long'.
+MARKS ?=
 test-console: setup   ## the console in a browser, with real nodes; needs chromium
-	$(BIN)/python -m pytest -n0 -m '' tests/console
+	$(BIN)/python -m pytest -n0 -m '$(MARKS)' tests/console
 
 test-console-quick: setup   ## without the long tests, the dialogs, and the pages of single agents and contexts
 	$(BIN)/python -m pytest -n0 tests/console $(addprefix --ignore=tests/console/test_,actions.py agent_faults.py agent_page.py context_page.py)
 
 test-http: setup   ## the HTTP API with curl, a browser, TypeScript and Schemathesis; needs curl, chromium, nginx and npm
-	$(BIN)/python -m pytest -n 2 --timeout 600 -m '' tests/http_clients
+	$(BIN)/python -m pytest -n 2 --timeout 600 -m '$(MARKS)' tests/http_clients
 
 console-picture: setup   ## docs/console.png; needs chromium
 	$(BIN)/python -m tests.console.picture
 
-test-integrations: setup   ## each framework in an environment of its own, oldest and newest; ONLY=mcp, NEWEST=1 for today's
-	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both)) -- -m ''
+test-integrations: setup   ## each framework in an environment of its own, oldest and newest; ONLY=mcp, NEWEST=1 for today's, CONTRACT=1 for one file with the oldest
+	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both)) $(if $(CONTRACT),--contract) -- -m '$(MARKS)'
 
 test-adapters-together: setup   ## the tests that mix frameworks, in an environment with all adapters
-	$(BIN)/python -m tests.integrations.together -m ''
+	$(BIN)/python -m tests.integrations.together -m '$(MARKS)'
 
 test-langgraph-suite: setup   ## LangGraph's own tests, from its source package, against the saver and the store
 	$(BIN)/python -m tests.integrations.langgraph.upstream
 
 test-deploy: setup   ## the files in deploy/; needs the programs that .ci/run installs
-	$(BIN)/python -m pytest -m '' tests/deploy
+	$(BIN)/python -m pytest -m '$(MARKS)' tests/deploy
 
 test-image: setup   ## builds the container images and runs a node and a worker; needs root, buildah, debootstrap and micromamba
 	tests/image/download-inputs $(BIN)/python
@@ -97,18 +99,18 @@ test-wheel: setup   ## a new environment with the wheel alone runs the program o
 
 SIM := $(BIN)/python -m tests.seeds
 NODES ?= 3,5
-sim: setup   ## whole clusters under virtual time and faults: 100 seeds of three nodes, 100 of five; or SEEDS=a..b, NODES=3,5
-	$(if $(SEEDS),$(SIM) $(SEEDS) --nodes $(NODES),$(SIM) 0..100 --nodes 3 && $(SIM) 100..200 --nodes 5)
+TIME_LIMIT := $(if $(MINUTES),--minutes $(MINUTES))
+sim: setup   ## whole clusters under virtual time and faults: 100 seeds of three nodes, 100 of five; or SEEDS=a..b, NODES=3,5, MINUTES=5
+	$(if $(SEEDS),$(SIM) $(SEEDS) --nodes $(NODES) $(TIME_LIMIT),$(SIM) 0..100 --nodes 3 && $(SIM) 100..200 --nodes 5)
 
 same-traces: setup   ## the simulation does exactly what it did at BASE (HEAD by default): for changes that only move code
 	$(BIN)/python -m tests.seeds.traces $(or $(BASE),HEAD)
 
-run-programs: setup   ## generated programs, killed at every point: 2,000 seeds, or SEEDS=a..b; then without each rule of runs
-	$(BIN)/python -m tests.programs $(or $(SEEDS),0..2000)
-	$(BIN)/pytest -n0 -q -m '' tests/simulated/runs/test_programs.py -k without_each_rule
+run-programs: setup   ## generated programs, killed at every point: 2,000 seeds, or SEEDS=a..b, MINUTES=5
+	$(BIN)/python -m tests.programs $(or $(SEEDS),0..2000) $(TIME_LIMIT)
 
-guards: setup   ## removes each guard of a promise: the simulation must fail within 100 seeds; or NAMES=..., SEEDS=a..b
-	$(BIN)/python -m tests.mutants $(NAMES) $(if $(SEEDS),--seeds $(SEEDS))
+guards: setup   ## removes each guard of a promise: its stored seed or one of 100 others must fail; NAMES=..., SEEDS=a..b, RENEW=1 stores the seeds
+	$(BIN)/python -m tests.mutants $(NAMES) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(RENEW),--renew)
 
 lint: setup   ## style, types, import contracts, plain words, generated code
 	$(BIN)/ruff check .
@@ -137,9 +139,6 @@ docs: $(DOCS_VENV)/.installed   ## the manual as a site in build/site, with an e
 
 released: setup   ## programs, data and nodes of each release work with this version; needs the whole history
 	tests/released/run $(BIN)/python
-
-released-quick: setup   ## the data and the public names of each release, and an upgrade from the last one
-	tests/released/run $(BIN)/python --quick
 
 BENCH_FLAGS := $(if $(QUICK),--quick) $(if $(WRITE),--write)
 bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes them there, QUICK=1 is short

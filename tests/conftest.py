@@ -13,7 +13,6 @@ pytest_plugins = [
     "tests.plugins.kinds",
     "tests.plugins.encrypted_databases",
     "tests.plugins.run_warnings",
-    "tests.plugins.second_run",
     "tests.plugins.slow_tests",
     "tests.plugins.transports",
 ]

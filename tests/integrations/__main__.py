@@ -3,6 +3,7 @@
 Each folder here has the tests of one integration, and a `versions.toml`:
 
     extra = "mcp"                           # of pyproject.toml
+    contract = "test_server.py"             # the file that `--contract` runs with the oldest versions
     typed = ["client/tallystick/integrations/mcp"]    # checked by mypy with the newest versions
     tests = ["trio"]                        # further packages that the tests need
     newest_tests = ["numpy"]                # those that are left out with the oldest versions
@@ -71,7 +72,7 @@ def install(name, versions, *, name_suffix="", more=()):
     return python
 
 
-def passes(name, versions, pytest_arguments, *, types):
+def passes(name, versions, pytest_arguments, *, types, only_contract):
     """Installs and tests one environment, and prints its output at the end, since others run meanwhile."""
     try:
         python = install(name, versions)
@@ -80,8 +81,10 @@ def passes(name, versions, pytest_arguments, *, types):
     cache = python.parent.parent / "cache"
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
     options = {"cwd": ROOT, "env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    workers = "-n2" if name == LONGEST else "-n0"
-    pytest = ["pytest", workers, "-o", f"cache_dir={cache}/pytest", HERE / name, *pytest_arguments]
+    is_contract = only_contract and versions == "oldest"
+    tests = HERE / name / settings(name)["contract"] if is_contract else HERE / name
+    workers = "-n2" if name == LONGEST and not is_contract else "-n0"
+    pytest = ["pytest", workers, "-o", f"cache_dir={cache}/pytest", tests, *pytest_arguments]
     done = [subprocess.run([python, "-m", *pytest], check=False, **options)]
     if types and versions != "oldest":
         mypy = ["mypy", "--config-file", HERE / "mypy.ini", "--cache-dir", MYPY_CACHE, *settings(name)["typed"]]
@@ -101,6 +104,7 @@ def main():
         help="today: the newest that can be installed now",
     )
     parser.add_argument("--install", action="store_true", help="only install, and print the path of each Python")
+    parser.add_argument("--contract", action="store_true", help="run only one file with the oldest versions")
     parser.add_argument("--no-types", action="store_true", help="without mypy")
     split = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
     arguments = parser.parse_args(sys.argv[1:split])
@@ -112,8 +116,9 @@ def main():
             print(install(*run))
         return 0
     runs.sort(key=lambda run: run[0] != LONGEST)
+    options = {"types": not arguments.no_types, "only_contract": arguments.contract}
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        results = list(pool.map(lambda run: passes(*run, sys.argv[split + 1 :], types=not arguments.no_types), runs))
+        results = list(pool.map(lambda run: passes(*run, sys.argv[split + 1 :], **options), runs))
     failed = [run for run, has_passed in zip(runs, results, strict=True) if not has_passed]
     for name, versions in failed:
         print(f"FAILED {name}, {versions} versions")

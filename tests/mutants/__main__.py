@@ -5,43 +5,40 @@ from __future__ import annotations
 import multiprocessing
 import os
 import sys
-import time
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, as_completed
 
 import click
 
-from tests.mutants.search import find, load_guards, run
+from tests.mutants.search import load_guards, renew, search_by_name
 from tests.seeds.__main__ import parse_seeds
 
 
 @click.command()
 @click.argument("names", nargs=-1)
-@click.option("--seeds", default="0..100", show_default=True, help="Seeds to try, as FROM..TO.")
+@click.option("--seeds", default="0..100", show_default=True, help="Seeds to try if the stored one is stale.")
 @click.option("--jobs", default=os.cpu_count() or 1, show_default=True, help="Processes.")
-def main(names: tuple[str, ...], seeds: str, jobs: int) -> None:
-    """Searches for a seed that fails without each guard (all, unless NAMES are given), and passes with it."""
+@click.option("--renew", "renews", is_flag=True, help="Store the seeds that were found in seeds.json.")
+def main(names: tuple[str, ...], seeds: str, jobs: int, *, renews: bool) -> None:
+    """Check that a seed fails without each guard (all, unless NAMES are given), and passes with it."""
     guards = load_guards()
-    unknown = [name for name in names if name not in guards]
-    if unknown:
+    if unknown := [name for name in names if name not in guards]:
         raise click.BadParameter(f"no guard {', '.join(unknown)}; there are {', '.join(guards)}")
-    missed = 0
+    missed, stale = [], []
     with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
-        for name in names or guards:
-            began_s = time.monotonic()
-            found = find(pool, guards[name], parse_seeds(seeds), jobs)
-            if found is None:
-                missed += 1
-                click.echo(f"{name}: no seed of {seeds} fails without it")
-                continue
-            seed, failure = found
-            still = pool.submit(run, name, seed, guarded=True).result()
-            missed += still is not None
-            result = "passes with it" if still is None else f"fails with it too: {still.splitlines()[0][:200]}"
-            click.echo(
-                f"{name}: seed {seed} fails without it ({failure.splitlines()[0][:120]}) and {result};"
-                f" {time.monotonic() - began_s:.0f} s"
-            )
-    sys.exit(1 if missed else 0)
+        searches = {pool.submit(search_by_name, name, parse_seeds(seeds)): name for name in names or guards}
+        for done in as_completed(searches):
+            name, (seed, text) = searches[done], done.result()
+            click.echo(f"{name}: {text}")
+            if seed is None:
+                missed.append(name)
+            elif renews:
+                renew({name: seed})  # At once, so that an interrupted search keeps what it has found.
+            elif seed not in guards[name].seeds:
+                stale.append(name)
+    if stale:
+        click.echo(f"To store the seeds that needed a search, run: make guards RENEW=1 NAMES='{' '.join(stale)}'")
+    if missed:
+        sys.exit(f"These guards have no seed that shows them: {', '.join(missed)}")
 
 
 if __name__ == "__main__":

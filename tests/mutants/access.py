@@ -15,13 +15,11 @@ GUARDS = (
         replaced(access, "is_outdated", lambda _tables, _command: False),
         _run,
         promises=("access",),
-        seeds=(0,),
     ),
     Guard(
         "reads-under-older-rules",
         replaced(replicated_log, "_recheck", lambda: None),
         _run,
         promises=("access",),
-        seeds=(4,),
     ),
 )

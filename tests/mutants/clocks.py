@@ -24,11 +24,9 @@ def _own_clock(clock: ClusterClock) -> int:
 GUARDS = (
     Guard("stamps-by-cluster-time", replaced(ClusterClock, "unix_ms", _own_clock), _run, ("times",)),
     Guard("ages-by-cluster-time", replaced(ClusterClock, "removal_unix_ms", _own_clock), _run, ("ages", "grace")),
-    Guard(
-        "far-off-stamps-refused", replaced(ClusterClock, "is_far_off", lambda *_: False), _run, ("times",), seeds=(9,)
-    ),
+    Guard("far-off-stamps-refused", replaced(ClusterClock, "is_far_off", lambda *_: False), _run, ("times",)),
     Guard(
         "majority-of-clocks", replaced(cluster_time, "agreed_offset", lambda offsets, _: offsets[0]), _run, ("times",)
     ),
-    Guard("wait-after-a-jump", replaced(ClusterTime, "_wait", lambda *_: None), _run, ("ages", "grace"), seeds=(7,)),
+    Guard("wait-after-a-jump", replaced(ClusterTime, "_wait", lambda *_: None), _run, ("ages", "grace")),
 )

@@ -264,7 +264,7 @@ def _desert(between: Callable[[float, float], float]) -> str:
 
 
 GUARDS = (
-    Guard("appends-delete-conflicts-only", deleting_always, scripted(_old_appends), LOST, fault=1, seeds=(0, 6)),
+    Guard("appends-delete-conflicts-only", deleting_always, scripted(_old_appends), LOST, fault=1),
     Guard(
         "snapshot-notice-commits-nothing",
         together(
@@ -276,7 +276,6 @@ GUARDS = (
         scripted(_old_leader),
         LOST,
         fault=2,
-        seeds=(6, 9),
     ),
     Guard(
         "synced-before-sent",
@@ -287,7 +286,6 @@ GUARDS = (
         scripted(_outage),
         NO_LONGER_EQUAL,
         fault=3,
-        seeds=(0, 1),
     ),
     Guard(
         "journal-kept-at-restart",
@@ -295,7 +293,6 @@ GUARDS = (
         scripted(_blackout),
         NO_LONGER_EQUAL,
         fault=4,
-        seeds=(0, 1),
     ),
     Guard(
         "journal-checksums",
@@ -303,7 +300,6 @@ GUARDS = (
         scripted(_rot),
         NO_LONGER_EQUAL,
         fault=5,
-        seeds=(0, 4),
     ),
     Guard(
         "damage-is-no-torn-end",
@@ -311,7 +307,6 @@ GUARDS = (
         scripted(_rot),
         NO_LONGER_EQUAL,
         fault=5,
-        seeds=(0, 4),
     ),
     Guard(
         "votes-count-once",
@@ -319,7 +314,6 @@ GUARDS = (
         scripted(_split_votes, nodes=5, make_cluster=partial(SimCluster, election_timeout_max_s=0.8)),
         (*LOST, "leaders"),
         fault=6,
-        seeds=(8,),
     ),
     Guard(
         "applied-once",
@@ -334,7 +328,6 @@ GUARDS = (
         run_plan(lambda seed: Plan(seed, seconds=3.0, kinds=("kill",), basic=True)),
         ("node", "SimulationFailed"),
         fault=8,
-        seeds=(0, 2),
     ),
     Guard(
         "leader-not-deposed",
@@ -346,7 +339,6 @@ GUARDS = (
         scripted(_return),
         ("deposed",),
         fault=12,
-        seeds=(0, 1),
     ),
     Guard(
         "lost-leadership-is-undecided",
@@ -354,7 +346,6 @@ GUARDS = (
         scripted(_lost_answers),
         ("witness", "linearizability", "sessions"),
         fault=13,
-        seeds=(0, 1),
     ),
     Guard(
         "members-change-one-by-one",
@@ -362,6 +353,5 @@ GUARDS = (
         scripted(_desert, members=True),
         (*LOST, "leaders"),
         fault=15,
-        seeds=(1, 4),
     ),
 )

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from unittest.mock import patch
 
 from tests.seeds.script import Step
 from tests.seeds.seed import Plan, SeedFailed, run_seed
+
+SEEDS_FILE = Path(__file__).with_name("seeds.json")
+
+
+def stored_seeds() -> dict[str, int]:
+    """The seeds that `make guards RENEW=1` has stored, by the names of their guards."""
+    return json.loads(SEEDS_FILE.read_text())
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +31,6 @@ class Guard:
         promises: beginnings of the failures that count as found; empty: any. A seed that fails for another reason,
             such as an exception in the removal itself, is no proof.
         fault: number of the fault of pysyncobj that it is against, as in docs/architecture.md; 0: none.
-        seeds: known to fail without it, and tried first.
     """
 
     name: str
@@ -30,7 +38,12 @@ class Guard:
     run: Callable[[int], str | None]
     promises: tuple[str, ...] = ()
     fault: int = 0
-    seeds: tuple[int, ...] = ()
+
+    @property
+    def seeds(self) -> tuple[int, ...]:
+        """The stored seed that failed without it, if there is one. A change of the code may have made it stale."""
+        seed = stored_seeds().get(self.name)
+        return () if seed is None else (seed,)
 
     def is_found(self, failure: str | None) -> bool:
         """Whether a failure shows that the guard is missing."""

@@ -20,6 +20,5 @@ GUARDS = (
         replaced(ReplicatedLog, "ready", _ready_without_asking),
         run_plan(lambda seed: Plan(seed, seconds=6.0, kinds=("drop", "pause"))),
         promises=("witness", "linearizability", "sessions", "documents", "contexts"),  # all are read
-        seeds=(18,),
     ),
 )

@@ -33,11 +33,11 @@ async def _nothing(*_):
 
 
 GUARDS = (
-    Guard("run-failures", _without_failures(of_questions=False), _run, _SECOND_WAY, seeds=(36,)),
-    Guard("run-timeouts", _without_failures(of_questions=True), _run, _SECOND_WAY, seeds=(10,)),
-    Guard("run-forgetting", replaced(Failures, "forgotten_by", lambda *_: []), _run, ("recovery",), seeds=(36,)),
-    Guard("run-order", replaced(ResultOrder, "wait", _nothing), _run, _SECOND_WAY, seeds=(10,)),
-    Guard("run-counts", replaced(Counts, "_take", lambda *_: 1), _run, _SECOND_WAY, seeds=(6,)),
-    Guard("run-counts-after-done", replaced(Wanted, "fits", lambda *_: True), _run, _SECOND_WAY, seeds=(5,)),
-    Guard("run-children", replaced(ChildCall, "keep", _nothing), _run, _SECOND_WAY, seeds=(18,)),
+    Guard("run-failures", _without_failures(of_questions=False), _run, _SECOND_WAY),
+    Guard("run-timeouts", _without_failures(of_questions=True), _run, _SECOND_WAY),
+    Guard("run-forgetting", replaced(Failures, "forgotten_by", lambda *_: []), _run, ("recovery",)),
+    Guard("run-order", replaced(ResultOrder, "wait", _nothing), _run, _SECOND_WAY),
+    Guard("run-counts", replaced(Counts, "_take", lambda *_: 1), _run, _SECOND_WAY),
+    Guard("run-counts-after-done", replaced(Wanted, "fits", lambda *_: True), _run, _SECOND_WAY),
+    Guard("run-children", replaced(ChildCall, "keep", _nothing), _run, _SECOND_WAY),
 )

@@ -91,20 +91,15 @@ async def _at_once(*_):
 
 
 GUARDS = (
-    Guard(
-        "workflow-attempts", replaced(Delays, "failed_attempts", lambda *_: 0), _run_deployed, ("attempts",), seeds=(1,)
-    ),
+    Guard("workflow-attempts", replaced(Delays, "failed_attempts", lambda *_: 0), _run_deployed, ("attempts",)),
     Guard("workflow-pause-count", replaced(Delays, "failed_attempts", lambda *_: 0), _run, ("workflow pauses",)),
     Guard("workflow-deadline", replaced(Waits, "is_late", _at_once), _run_deployed, ("deadline",)),
-    Guard(
-        "workflow-vault", replaced(suspension, "is_ordinary", lambda _: False), _run_deployed, ("attempts",), seeds=(1,)
-    ),
+    Guard("workflow-vault", replaced(suspension, "is_ordinary", lambda _: False), _run_deployed, ("attempts",)),
     Guard(
         "workflow-cancel",
         replaced(Cancellation, "came_before", lambda *_: False),
         _run_cancelled,
         ("cancel", "check"),  # The check after each kill sees the other way before a worker can take it.
-        seeds=(4,),
     ),
     Guard("workflow-ends", _cancel_ended_runs_too(), _run, ("workflow ends",)),
     Guard(
@@ -112,7 +107,6 @@ GUARDS = (
         replaced(leases, "check_epoch", lambda *_, **__: None),
         _run,
         ("workflow writers",),
-        seeds=(7,),
     ),
     Guard("workflow-descendants", replaced(_Rows, "linked_descendants", lambda *_: ()), _run, ("workflow progress",)),
     Guard("workflow-suspects", replaced(suspects, "_is_suspect", lambda _: False), _run, ("workflow blame",)),
@@ -137,5 +131,5 @@ GUARDS = (
     Guard("permit-count", replaced(SqlPermitTables, "count_given", lambda *_: 0), _run, ("workflow permits",)),
     Guard("permit-release", replaced(Permits, "_give_up", lambda *_: None), _run, ("workflow permits",)),
     Guard("permit-wake-up", replaced(permits, "make_due", lambda *_: None), _run, ("workflow permits",)),
-    Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(3, 5)),
+    Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",)),
 )

@@ -7,5 +7,5 @@ import os
 
 
 def share_of(examples):
-    """Return this number, or the share of it that `TEST_EXAMPLES_SHARE` names. The plain `.ci/run` sets that."""
+    """Return this number, or the share of it that `TEST_EXAMPLES_SHARE` names. `.ci/run` sets that without `--soak`."""
     return math.ceil(examples * float(os.environ.get("TEST_EXAMPLES_SHARE", "1")))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from functools import partial
@@ -26,6 +27,7 @@ from tests.seeds.seed import SECONDS, Plan
 )
 @click.option("--script", type=click.Path(exists=True, path_type=Path), help="Faults from a file, not from the seed.")
 @click.option("--jobs", default=os.cpu_count() or 1, show_default=True, help="Processes.")
+@click.option("--minutes", default=math.inf, help="Begin no further seed after this much real time.")
 @click.option("--contexts", is_flag=True, help="The nodes of each seed hold contexts, not those of each fifth alone.")
 @click.option("--members", is_flag=True, help="Members are added, removed and replaced meanwhile.")
 @click.option("--access", is_flag=True, help="The access rules change in each seed, not in each fifth alone.")
@@ -41,6 +43,7 @@ def main(
     kinds: str,
     script: Path | None,
     jobs: int,
+    minutes: float,
     *,
     contexts: bool,
     members: bool,
@@ -57,7 +60,7 @@ def main(
     plan = partial(Plan, members=members, basic=basic, access=access, erasures=erasures, workflows=workflows)
     plans = [plan(seed, count, seconds, chosen, contexts) for seed in parse_seeds(seeds) for count in counts]
     steps = load_script(script) if script is not None else None
-    failures = run_all(plans, steps, jobs)
+    failures = run_all(plans, steps, jobs, limit_s=minutes * 60)
     for plan, failure in failures[:MAX_SHOWN]:
         show(plan, failure, steps, shrink_s=0 if no_shrink else shrink_seconds)
     if failures:

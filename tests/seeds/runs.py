@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import multiprocessing
 import tempfile
 import time
@@ -25,11 +26,16 @@ SHRINK_S: Final = 180.0
 """Default time after which shrinking one failure begins no further run."""
 
 
-def run_all(plans: Sequence[Plan], steps: Sequence[Step] | None, jobs: int) -> list[tuple[Plan, SeedFailed]]:
+def run_all(
+    plans: Sequence[Plan], steps: Sequence[Step] | None, jobs: int, *, limit_s: float = math.inf
+) -> list[tuple[Plan, SeedFailed]]:
+    """Run the plans in their order, and return the failures. No further plan begins after `limit_s`."""
     began_s = time.monotonic()
     failures: list[tuple[Plan, SeedFailed]] = []
-    operations = acknowledged = 0
-    for plan, outcome in _outcomes(plans, steps, jobs):
+    runs = operations = acknowledged = 0
+    in_time = itertools.takewhile(lambda plan: plan is plans[0] or time.monotonic() - began_s < limit_s, plans)
+    for plan, outcome in _outcomes(in_time, steps, min(jobs, len(plans))):
+        runs += 1
         if isinstance(outcome, SeedFailed):
             failures.append((plan, outcome))
             click.echo(f"seed {plan.seed}, {plan.nodes} nodes: {outcome.kind}")
@@ -39,24 +45,25 @@ def run_all(plans: Sequence[Plan], steps: Sequence[Step] | None, jobs: int) -> l
             if len(plans) == 1:
                 click.echo(f"trace {outcome.trace_hash}")
     click.echo(
-        f"{len(plans)} runs, {len(failures)} failed; {operations} operations, {acknowledged} appends to lists"
+        f"{runs} runs, {len(failures)} failed; {operations} operations, {acknowledged} appends to lists"
         f" acknowledged, none lost where none failed; {time.monotonic() - began_s:.0f} s"
     )
     return failures
 
 
 def _outcomes(
-    plans: Sequence[Plan], steps: Sequence[Step] | None, jobs: int
+    plans: Iterator[Plan], steps: Sequence[Step] | None, jobs: int
 ) -> Iterator[tuple[Plan, SeedPassed | SeedFailed]]:
-    tasks = [(plan, steps) for plan in plans]
-    if jobs == 1 or len(plans) == 1:
+    tasks = ((plan, steps) for plan in plans)
+    if jobs == 1:
         yield from map(_run, tasks)
         return
     context = multiprocessing.get_context("spawn")  # forked processes would share state of earlier simulations
-    with ProcessPoolExecutor(min(jobs, len(plans)), mp_context=context) as pool:
-        waiting = {pool.submit(_run, task) for task in tasks}
+    with ProcessPoolExecutor(jobs, mp_context=context) as pool:
+        waiting = {pool.submit(_run, task) for task in itertools.islice(tasks, jobs)}
         while waiting:
             done, waiting = wait(waiting, return_when=FIRST_COMPLETED)
+            waiting |= {pool.submit(_run, task) for task in itertools.islice(tasks, len(done))}
             for future in done:
                 yield future.result()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import tomllib
 
 import pytest
 
@@ -42,6 +43,11 @@ def test_an_unknown_subject_is_refused_with_those_that_exist(subjects):
         commands(subjects, [])
 
 
+def test_each_framework_names_a_contract_file_that_exists():
+    for path in TESTS.glob("integrations/*/versions.toml"):
+        assert path.with_name(tomllib.loads(path.read_text())["contract"]).exists(), path
+
+
 def run_ci(*arguments):
     return subprocess.run(["bash", CI, *arguments], capture_output=True, text=True, timeout=60, check=False)
 
@@ -59,7 +65,8 @@ def test_the_help_of_ci_lists_each_stage_that_has_a_function():
     ("arguments", "problem"),
     [
         (["consol"], "no stage or option 'consol'"),
-        (["long"], "needs --full"),
+        (["guards"], "needs --full"),
+        (["--full", "long"], "needs --soak"),
         (["--seed", "7"], "needs --full"),
         (["--full", "--seed"], "needs a number"),
     ],

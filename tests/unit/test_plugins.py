@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.plugins.second_run import MAX_TESTS
-
 pytestmark = pytest.mark.slow
 
 TESTS = Path(__file__).parents[1]
@@ -30,49 +28,27 @@ PASSES = "def test_it(): pass"
 
 
 def run_pytest(folder, files, *options, **variables):
-    """Return the exit code, the output, and the tests that are recorded as having needed a second run."""
+    """Return the exit code and the output."""
     shutil.copytree(TESTS / "plugins", folder / "tests" / "plugins", dirs_exist_ok=True)
     shutil.copy(TESTS / "conftest.py", folder / "tests")
     (folder / "pytest.ini").write_text("[pytest]\nmarkers =\n  slow\n  long\n")
     for name, text in {"__init__.py": "", **files}.items():
         (folder / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / "tests" / name).write_text(text)
-    record = folder / "second-runs"
-    record.touch()
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:tallystick", "tests", *options],
         cwd=folder,
-        env={**os.environ, "TEST_SECOND_RUNS": str(record), **variables},
+        env={**os.environ, **variables},
         capture_output=True,
         text=True,
         check=False,
     )
-    return done.returncode, done.stdout + done.stderr, record.read_text().splitlines()
+    return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.long
-def test_a_test_with_processes_gets_a_second_run_and_is_named(tmp_path):
-    files = {"cluster/test_a.py": FAILS_ONCE, "unit/test_b.py": PASSES}
-    code, output, named = run_pytest(tmp_path, files, "-n1", "--dist=loadgroup")
-    assert (code, named) == (0, ["tests/cluster/test_a.py::test_it"])
-    assert output.index("assert has_been_tried") < output.index("get a second run")
-
-
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize(
-    ("files", "options"),
-    [
-        pytest.param({"unit/test_a.py": FAILS_ONCE}, (), id="unit"),
-        pytest.param({"simulated/test_a.py": FAILS_ONCE, "cluster/test_b.py": FAILS_ONCE}, (), id="mixed"),
-        pytest.param({"cluster/test_a.py": ALWAYS_FAILS}, (), id="twice"),
-        pytest.param({f"cluster/test_{n}.py": FAILS_ONCE for n in range(MAX_TESTS + 1)}, (), id="many"),
-        pytest.param({"cluster/test_a.py": FAILS_ONCE, "cluster/test_b.py": ALWAYS_FAILS}, ("-x",), id="stopped"),
-        pytest.param({"cluster/test_a.py": FAILS_ONCE, "cluster/test_b.py": "import none"}, ("-n1",), id="broken"),
-    ],
-)
-def test_any_other_failure_fails_the_run(tmp_path, files, options):
-    code, _, named = run_pytest(tmp_path, files, *options)
-    assert (code, named) == (1, [])
+def test_a_test_with_processes_that_fails_once_fails_the_run(tmp_path):
+    code, _ = run_pytest(tmp_path, {"cluster/test_a.py": FAILS_ONCE})
+    assert code == pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.mark.long
@@ -94,14 +70,14 @@ def test_unmarked(): work()
 @pytest.mark.slow
 def test_marked(): work()
 """
-    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": tests}, "-n1")
+    code, output = run_pytest(tmp_path, {"unit/test_a.py": tests}, "-n1")
     listed = [line.split("::")[1] for line in output.splitlines() if "s of CPU" in line]
     assert (code, listed) == (0, ["test_unmarked"])
 
 
 def test_of_the_tests_with_processes_only_the_smoke_set_is_quick(tmp_path):
     files = {"cluster/smoke/test_a.py": PASSES, "cluster/test_b.py": ALWAYS_FAILS, "unit/test_c.py": PASSES}
-    code, output, _ = run_pytest(tmp_path, files, "-m", "not slow")
+    code, output = run_pytest(tmp_path, files, "-m", "not slow")
     assert code == 0 and "2 passed, 1 deselected" in output
 
 
@@ -119,13 +95,13 @@ import pytest
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.long), *range(1, 10)])
 def test_it(seed): pass
 """
-    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": tests}, "--collect-only", "-q", "-m", tier)
+    code, output = run_pytest(tmp_path, {"unit/test_a.py": tests}, "--collect-only", "-q", "-m", tier)
     assert (code, re.findall(r"test_it\[(\d)]", output)) == (0, list(map(str, expected)))
 
 
 def test_only_a_function_can_keep_cases(tmp_path):
     tests = f"import pytest\npytestmark = pytest.mark.slow(keep=1)\n{PASSES}"
-    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": tests})
+    code, output = run_pytest(tmp_path, {"unit/test_a.py": tests})
     assert code == pytest.ExitCode.USAGE_ERROR and "on a function" in output
 
 
@@ -133,5 +109,5 @@ def test_only_a_function_can_keep_cases(tmp_path):
 @pytest.mark.parametrize(("chosen", "used"), [("", "tcp"), ("stream", "grpc-stream"), ("old", "grpc")])
 def test_only_the_variable_of_the_tests_chooses_the_transport(tmp_path, chosen, used):
     test = f"import os\ndef test_it(): assert os.environ.get('TALLYSTICK_TRANSPORT', 'tcp') == {used!r}"
-    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": test}, TEST_TRANSPORTS=chosen, TALLYSTICK_TRANSPORT="x")
+    code, output = run_pytest(tmp_path, {"unit/test_a.py": test}, TEST_TRANSPORTS=chosen, TALLYSTICK_TRANSPORT="x")
     assert code == 0, output
