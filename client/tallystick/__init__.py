@@ -12,7 +12,7 @@ Example:
     async def draft(text):
         return f"About '{text}': we are on it."  # Ask a model here.
 
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def support(agent, tickets):
         return [await draft(text) for text in tickets]
 

@@ -86,7 +86,7 @@ class CurrentRun:
         when it fails or begins another effect. So make such a check a step of its own.
 
         If such code has taken its key, and a changed step inside it returns another result when it runs again, the
-        key could come to stand for another effect. A strict run is then held, and any other gets a warning.
+        key could come to stand for another effect. The run is then held.
 
         Raises:
             Invalid: The caller is a hook, a guardrail or an output function of a durable agent, and in no step. Or it

@@ -27,7 +27,7 @@ async def refund(order, *, effect_key):
     return f"Order {order} is refunded."
 
 
-@tallystick.step
+@tallystick.model_call(identified_by=())
 async def think(messages):
     draft.get().clear()  # An earlier attempt may have left some.
     return await model.complete(messages, [track, refund], draft.get().append)  # It also emits each token.
@@ -39,7 +39,7 @@ async def stopped_text():
     return "".join(draft.get())
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def review_refund(agent, order):
     """Runs on the order's agent, so `once_per` counts across all chats, and no customer can answer its question."""
     if await refund.done(order):
@@ -64,7 +64,7 @@ async def use_tool(agent, call):
     return {"role": "tool", "tool_call_id": call["id"], "content": result}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def turn(agent, text: str):
     said = tallystick.ops.append("/messages", {"role": "user", "content": text})
     await agent.append(said, tallystick.ops.set("/turn", tallystick.current_run().id))  # Pages see whose text it is.

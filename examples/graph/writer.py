@@ -18,7 +18,7 @@ async def shorten(state):
 builder = StateGraph(MessagesState).add_sequence([draft, shorten]).add_edge(START, "draft")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def write(agent, topic):
     state = await run_graph(agent, builder.compile(), {"messages": [("user", topic)]})
     return state["messages"][-1].content

@@ -32,7 +32,7 @@ async def investigate(agent, team, task):
     await agent.edit_context(team, hand_in, key=task)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def researcher(agent, team, tasks):
     for task in tasks:
         try:
@@ -43,7 +43,7 @@ async def researcher(agent, team, tasks):
         await claim.finish()
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def research(agent, topic):
     listed = await ask(f"List {QUESTIONS} questions about {topic}, one on each line, and nothing else.")
     questions = [line for line in listed.splitlines() if line.strip()][:QUESTIONS]

@@ -5,8 +5,8 @@ import tallystick
 TICKETS = ["Where is my parcel?", "Please cancel.", "Is it in stock?", "I need an invoice."]
 
 
-@tallystick.step
-def draft(text):
+@tallystick.model_call(identified_by="ticket")
+def draft(ticket, text):
     print(f"drafting an answer to '{text}'")
     time.sleep(1)  # Ask a model here.
     return "We are on it."
@@ -17,10 +17,10 @@ def send(ticket, answer, *, effect_key):
     print(f"sent to ticket {ticket}: {answer} (key {effect_key})")  # Call your service here, with this key.
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 def support(agent, tickets):
     for ticket, text in enumerate(tickets, start=1):
-        send(ticket, draft(text))
+        send(ticket, draft(ticket, text))
 
 
 with tallystick.sync.connect("./agents") as client:

@@ -15,7 +15,7 @@ async def book(part: str, trip: str, state: dict[str, Any], *, effect_key: str) 
     state[part] = await getattr(services, part).book(trip, key=effect_key)
 
 
-@tallystick.workflow(strict=True, max_recoveries=ATTEMPTS)
+@tallystick.workflow(max_recoveries=ATTEMPTS)
 async def book_all(agent: tallystick.Agent) -> None:
     """Book the trip that the agent is named after."""
     for part in ("flight", "hotel", "payment"):

@@ -1728,7 +1728,7 @@ class SyncAgent:
         `raise tallystick.GiveUp(error)`.
 
         Example:
-            @tallystick.workflow(strict=True)
+            @tallystick.workflow
             def support(agent, tickets):
                 for ticket in tickets:
                     send(ticket["id"], draft(ticket["text"]))  # Both functions are steps.
