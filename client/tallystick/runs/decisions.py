@@ -15,6 +15,7 @@ class Decision(TypedDict, total=False):
         keep: by the id of a new call or by a label, the name of the stored call that takes its place.
         allow: the ids of new calls that are made although the history isn't used up.
         drop: the ids of stored calls that the code no longer has to repeat.
+        counted: the arguments that don't show which of several equal calls is meant. The replay stores this itself.
         answers: by their keys, the answers to holds that don't come from the journal's own rule.
     """
 
@@ -22,6 +23,7 @@ class Decision(TypedDict, total=False):
     keep: dict[str, str]
     allow: list[str]
     drop: list[str]
+    counted: list[str]
     answers: dict[str, str]
 
 
@@ -33,6 +35,7 @@ class Decisions:
         self.keep: Final[dict[str, str]] = {}
         self.allow: Final[set[str]] = set()
         self.drop: Final[set[str]] = set()
+        self.counted: Final[set[str]] = set()
         self.answers: Final[dict[str, str]] = {}
 
     def add(self, decisions: Iterable[Decision]) -> None:
@@ -42,4 +45,5 @@ class Decisions:
             self.keep.update(each.get("keep", {}))
             self.allow.update(each.get("allow", ()))
             self.drop.update(each.get("drop", ()))
+            self.counted.update(each.get("counted", ()))
             self.answers.update(each.get("answers", {}))

@@ -38,7 +38,7 @@ from tallystick.runs.divergence import Difference
 from tallystick.runs.earlier_releases import UNRECORDED, EarlierRelease
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
 from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, TURN_KEY, stored_label
-from tallystick.runs.notes import BEGUN, CUT, DECIDED, OPENED, PATCH, Note
+from tallystick.runs.notes import BEGUN, COUNTED, CUT, DECIDED, OPENED, PATCH, Note
 from tallystick.runs.origin import OWN_ERROR, Origin
 from tallystick.runs.retries.failures import Failure
 from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
@@ -121,7 +121,7 @@ class Journal:
             replay.run_name, self._history, self._notes, notes, replay.retries
         )
         self.decisions.add(earlier.decisions)
-        self.decisions.add(cast("Decision", each.value) for each in self._notes.of_kind(DECIDED))
+        self.decisions.add(cast("Decision", each.value) for each in notes if each.kind in (DECIDED, COUNTED))
         for note in notes:
             if note.is_failure and "origin" in note.value:
                 name = note.value.get("call") or earlier.names[note.name]

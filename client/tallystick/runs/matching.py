@@ -11,7 +11,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.decisions import Decisions
+from tallystick.runs.decisions import Decision, Decisions
 from tallystick.runs.history import RunHistory, StoredCall
 from tallystick.runs.identity import call_name, call_parts, stored_label
 from tallystick.runs.lookalikes import replaced_marks
@@ -41,11 +41,13 @@ class Matching:
 
     def __init__(self, run: str, history: RunHistory, decisions: Decisions) -> None:
         self._run, self._history, self._decisions = run, history, decisions
+        self._reworded: set[str] = set()
+        """The arguments with which a call has got a stored one that had others."""
 
     def take_count(self, call: Call) -> int:
         """Count a call among equal ones. Of those that only `identified_by` makes equal, the closest one is its own."""
         scope = call.caller.scope
-        if call.given and call.step and self._history.has_label(call.label):
+        if call.given and call.step and self._history.has_label(call.label) and not self._is_counted(call):
             counts = self._with_arguments(scope, call.label).get((call.digest, call.given))
             while counts:
                 if scope.counts.take_if_free(call.digest, count := counts.popleft()):
@@ -64,6 +66,22 @@ class Matching:
         if call.step and digest_of(name) not in self._decisions.allow and (stored := self._declared(call)):
             call.digest = call_parts(stored.name)[1]
             call.count = self.take_count(call)
+
+    def keep_counting(self, call: Call) -> Decision | None:
+        """Take a named call, and return what to store if its record would attract an earlier call in a replay.
+
+        That happens in a loop whose calls all have the same arguments, once a deploy has changed those.
+        """
+        if not (call.given and call.step and self._history.has_label(call.label)) or self._is_counted(call):
+            return None
+        if (stored := self._history.find(call.name)) is None:
+            return Decision(counted=[_arguments_key(call)]) if _arguments_key(call) in self._reworded else None
+        if stored.origin.given != call.given:
+            self._reworded.add(_arguments_key(call))
+        return None
+
+    def _is_counted(self, call: Call) -> bool:
+        return bool(self._decisions.counted) and _arguments_key(call) in self._decisions.counted
 
     def take_kept(self, call: Call) -> None:
         """Give a named call the name of the stored one that a person has chosen for it."""
@@ -111,3 +129,7 @@ class Matching:
                 _, digest, count = call_parts(each.name)
                 found[digest, each.origin.given].append(count)
         return found
+
+
+def _arguments_key(call: Call) -> str:
+    return digest_of([call.caller.scope.identity, call.label, call.given])

@@ -46,6 +46,7 @@ OPENED: Final = "opened"
 CUT: Final = "cut"
 PATCH: Final = "patch"
 DECIDED: Final = "decided"
+COUNTED: Final = "counted"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -76,6 +77,7 @@ _KINDS: Final = {
         CUT,
         PATCH,
         DECIDED,
+        COUNTED,
         _FORGOTTEN,
     )
 }

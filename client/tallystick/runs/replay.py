@@ -60,7 +60,7 @@ from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.lost_changes import LostChanges
 from tallystick.runs.matching import Matching
-from tallystick.runs.notes import BEGUN, CHILD_BEGUN, FAILURE, KEYED, Note, Notes
+from tallystick.runs.notes import BEGUN, CHILD_BEGUN, COUNTED, FAILURE, KEYED, Note, Notes
 from tallystick.runs.origin import Origin, arguments_text
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
@@ -346,6 +346,9 @@ class Replay:
     async def _proceed(self, call: Call) -> None:
         """Record a call that has had its turn, for the retries, races and adapters around it."""
         scope = call.caller.scope
+        if decision := self.matching.keep_counting(call):
+            self.journal.decisions.add([decision])
+            self.notes.add(COUNTED, digest_of(call.name), {**decision})
         if may_undo(call):
             for around in scope.chain:
                 around.failures.step_runs(call)

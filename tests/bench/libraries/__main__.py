@@ -67,7 +67,7 @@ if __name__ == "__main__":
         print("|", " | ".join(cells), "|", flush=True)
     print("\n| library | after a changed prompt | after a new optional parameter |")
     print("|---|---|---|")
-    for name, options in {"Tallystick": ["", "strict=True", "identified_by"], "DBOS": [""], "LangGraph": [""]}.items():
+    for name, options in {"Tallystick": ["", "identified_by"], "DBOS": [""], "LangGraph": [""]}.items():
         for option in options:
             title = f"{name} with `{option}`" if option else f"{name} {version(name)}"
             cells = [title, payment(name, "prompt", option), payment(name, "parameter", option)]

@@ -35,7 +35,7 @@ def ship(agent, tickets):
     confirmed()
 
 
-@tallystick.workflow(strict="strict=True" in sys.argv)
+@tallystick.workflow
 def refund(agent, tickets):
     paid(1, note(prompt()))
     confirmed()
