@@ -40,13 +40,15 @@ def shipment(library: str) -> str:
 
 def outcome(library: str, order: str) -> str:
     """What the customers got."""
-    sent, _ = sent_by(library, "tickets", order)
+    sent, printed = sent_by(library, "tickets", order)
     counts = Counter(int(ticket) for ticket, _ in sent)
     faults = {
         "never answered": sum(counts[ticket] == 0 for ticket in TICKETS),
         "answered twice": sum(counts[ticket] > 1 for ticket in TICKETS),
         "with another's answer": sum(answer != answer_to(int(ticket)) for ticket, answer in sent),
     }
+    if "the run is held" in printed and not (faults["answered twice"] or faults["with another's answer"]):
+        return "none answered twice, and the run stops"
     return ", ".join(f"{count} {fault}" for fault, count in faults.items() if count) or "each answered once"
 
 
@@ -54,9 +56,7 @@ def payment(library: str, change: str, option: str) -> str:
     """How often the customer was paid, and what the library said."""
     sent, printed = sent_by(library, "payment", change, option)
     paid = {0: "not paid", 1: "paid once", 2: "paid twice"}[len(sent)]
-    if "the run is held" in printed:
-        return f"{paid}, and the run is held"
-    return f"{paid}, with a warning" if "may happen twice" in printed else paid
+    return f"{paid}, and the run is held" if "the run is held" in printed else paid
 
 
 if __name__ == "__main__":

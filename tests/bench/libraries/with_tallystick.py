@@ -18,8 +18,8 @@ from tests.bench.libraries.world import (
 
 draft, send = tallystick.step(ask_model), tallystick.step(send_answer)
 express, post, confirmed = map(tallystick.step(attempts=1), (ship_by_express, ship_by_post, confirm))
-note = tallystick.step(write_note)
-paid = tallystick.step(identified_by="order")(pay) if "identified_by" in sys.argv else tallystick.step(pay)
+note = tallystick.model_call(write_note, identified_by=() if "identified_by" in sys.argv else None)
+paid = tallystick.step(pay)
 
 
 def support(agent, tickets):
@@ -46,6 +46,6 @@ with tallystick.sync.connect("./agents", timeout_s=60) as client:
     try:
         client.agent("support").run(program, TICKETS)
     except tallystick.Conflict as error:
-        if "held" not in str(error):
+        if "new_call" not in error.metadata:
             raise
         print("the run is held")

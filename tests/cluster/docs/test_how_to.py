@@ -180,7 +180,7 @@ def test_the_timers_fire_on_time(capsys, tmp_path):
 
 async def test_a_new_prompt_fails_the_check_and_its_run_is_held(tmp_path):
     page, cli = "docs/how-to/deploy-new-code.md", "tallystick_node.cli"
-    work, start, check, send, held, resolve = (words[1:] for words in commands(page))
+    work, start, check, held, show, resolve, resolve_all = (words[1:] for words in commands(page))
     (tmp_path / "shop.py").write_text(source := blocks(page)[0].text)
     (job,) = (block.text for block in blocks(page) if block.language == "yaml")
     flags = {flag for each in cli_command("run", "check").params for flag in each.opts}
@@ -198,13 +198,19 @@ async def test_a_new_prompt_fails_the_check_and_its_run_is_held(tmp_path):
         async with running(tmp_path, cli, *work):
             await says(start)
             await until(lambda: has_run("waiting"), within_s=60, what="the run waits")
-        assert "unchanged" in await says(check)
+        await says(check)
         (tmp_path / "shop.py").write_text(source.replace("a note", "a kind note"))
-        with pytest.raises(AssertionError, match=r"(?s)ended with 1:.*is shop.think; shop.pay may be repeated"):
+        with pytest.raises(AssertionError, match=r"(?s)ended with 1:.*changed_arguments.*identified_by=\"order\""):
             await says(check)
+        changed = (tmp_path / "shop.py").read_text()
+        (tmp_path / "shop.py").write_text(changed.replace("model_call", 'model_call(identified_by="order")'))
+        await says(check)
+        (tmp_path / "shop.py").write_text(changed)
         async with running(tmp_path, cli, *work):
-            await says(send)
+            await client.agent("orders/7").send("thanks")
             await until(lambda: has_run("held"), within_s=60, what="the run is held")
             assert "orders/7" in await says(held)
+            assert "shop.think" in await says(show)
+            assert resolve_all[3] in {flag for each in cli_command("run", "resolve").params for flag in each.opts}
             await says(resolve)
             assert await client.agent("orders/7").get_run("first").result(timeout_s=60) == "thanks"
