@@ -1,4 +1,4 @@
-"""What a person has decided about the holds of a run. Each decision is a note, so it counts for all later replays."""
+"""The decisions of a person about the holds of a run. Each decision is a note, so it counts for all later replays."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ class EarlierRelease:
     """What such a release has left of one run.
 
     Attributes:
-        decisions: what people have decided about its holds, and the calls that it has replaced after a warning.
+        decisions: the decisions about its holds, and the calls that it has replaced after a warning.
         names: by the name of a note about a failure, the name of that call in the history.
     """
 

@@ -277,7 +277,7 @@ class Journal:
         return bool(note.value["is_new"])
 
     async def confirm(self, scope: Scope, key: str, doubt: Divergence, answers: Sequence[str] = ("repeat",)) -> str:
-        """Return what a person has decided about a doubt that the history can't settle. Hold the run until then."""
+        """Return the answer of a person to a doubt that the history can't settle. Hold the run until then."""
         if self._notes.get(BEGUN, key):  # An earlier release has stored the decision in this form.
             return answers[0]
         if key not in self.decisions.answers:

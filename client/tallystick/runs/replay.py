@@ -306,7 +306,7 @@ class Replay:
         self._call_ends(call, None)
 
     async def _count(self, call: Call) -> None:
-        """Tell the workflow and the races around a call that it begins."""
+        """Count a call in the workflow and in the races around it."""
         scope = call.caller.scope
         call.began_s = scope.run.loop.time()
         if self.control:
