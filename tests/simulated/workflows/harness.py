@@ -74,6 +74,15 @@ async def has_status(run, status):
     await poll(look, within_s=60, what=f"the run is {status}")
 
 
+async def is_held(run):
+    """Return the `RunInfo` once the run is held."""
+
+    async def look():
+        return (info := await run.info()).is_held and info
+
+    return await poll(look, within_s=100, what="the run is held")
+
+
 async def has_happened(what, times=1):
     async def look():
         return happened.count(what) >= times

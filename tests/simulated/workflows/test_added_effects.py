@@ -7,8 +7,7 @@ import pytest
 import tallystick
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.hold import HOLD_S
-from tests.simulated.workflows.harness import happened, has_happened, has_status, poll, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_happened, has_status, is_held, poll, simulated
 from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting, write
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,15 @@ import tallystick
 from tallystick import Mutation, ops
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.questions import is_asked_by_tallystick
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    is_held,
+    killed_afterwards,
+    note,
+    simulated,
+)
 
 pytestmark = pytest.mark.slow
 

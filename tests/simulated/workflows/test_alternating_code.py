@@ -3,8 +3,7 @@
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, is_held, simulated
 from tests.simulated.workflows.test_replaced_steps import answer, prompt, send, sent, waiting, write
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,7 @@ import pytest
 import tallystick
 from tallystick import ops
 from tallystick.runs.retries.after_error import AfterError
-from tests.simulated.workflows.harness import happened, has_status, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
 
 pytestmark = pytest.mark.slow
 

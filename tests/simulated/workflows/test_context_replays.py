@@ -15,8 +15,7 @@ import pytest
 
 import tallystick
 from examples.research import team
-from tests.simulated.workflows.harness import happened, has_status, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
 
 pytestmark = pytest.mark.slow
 

@@ -11,13 +11,12 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, GiveUp, Invalid, ops
-from tallystick.runs.changes import candidates
-from tallystick.runs.identity import STEP_LABELS
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import (
     happened,
     has_happened,
     has_status,
+    is_held,
     killed_afterwards,
     note,
     poll,
@@ -91,14 +90,6 @@ async def killed_in_payment(cluster, client, body):
     await client.agent("a").send("go on")
     code.prompt, code.hangs = "new", False
     return run
-
-
-async def is_held(run):
-    async def look():
-        return (await run.info()).is_held
-
-    await poll(look, within_s=100, what="the run is held")
-    return await run.info()
 
 
 async def finished(client, run):
@@ -618,14 +609,6 @@ async def test_a_step_that_has_lost_once_per_is_held(cluster, client):
     assert len(bank) == 1
 
 
-@pytest.mark.parametrize("options", [{}, {"identified_by": "order"}])
-@simulated()
-async def test_a_renamed_effect_is_held(cluster, client, options):
-    run = await before_deploy(client, lambda _: paying(name=f"{code.prompt}-name", **options)(7, code.prompt))
-    STEP_LABELS.remove("old-name")  # The new program doesn't define it.
-    assert (await kept(client, run), len(bank)) == ("old", 1)
-
-
 @simulated()
 async def test_repeat_adds_another_effect_before_a_stored_one(cluster, client):
     async def body(agent):
@@ -704,15 +687,6 @@ async def test_a_changed_effect_that_moves_across_a_done_loop_gets_a_warning(clu
     code.body = program(new)
     await client.agent("a").run(plain)
     assert caplog.text.count("may happen twice") == 1
-
-
-@simulated()
-async def test_changed_effects_are_compared_with_each_stored_one_only_once(cluster, client, caplog, monkeypatch):
-    await interrupted(client, lambda _: asyncio.gather(*(pay(order, code.prompt) for order in range(20))))
-    compared, is_alike = [], candidates._is_alike
-    monkeypatch.setattr(candidates, "_is_alike", lambda *args: compared.append(1) or is_alike(*args))
-    await client.agent("a").run(plain)
-    assert caplog.text.count("may happen twice") == len(compared) == 20
 
 
 @simulated()

@@ -8,8 +8,7 @@ import pytest
 import tallystick
 from tallystick.runs.notes import FAILURE
 from tallystick.workflows.retry import Retry
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, note, simulated
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 import tallystick
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, is_held, simulated
 from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,7 @@ from pydantic import BaseModel
 import tallystick
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, is_held, simulated
 from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
 
 pytestmark = pytest.mark.slow

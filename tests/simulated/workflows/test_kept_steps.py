@@ -6,8 +6,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, poll, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, poll, simulated
 from tests.simulated.workflows.test_replaced_steps import answer, give_voucher, prompt, sent, waiting
 from tests.simulated.workflows.test_turn_inputs import turn
 

@@ -9,8 +9,7 @@ from pydantic import BaseModel
 
 import tallystick
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_status, poll, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, poll, simulated
 from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, killed_afterwards, note, simulated
 from tests.wait import until
 
 pytestmark = pytest.mark.slow

@@ -6,8 +6,7 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, note, simulated
 
 pytestmark = pytest.mark.slow
 

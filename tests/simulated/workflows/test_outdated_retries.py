@@ -10,8 +10,7 @@ import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.questions import is_asked_by_tallystick
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, note, simulated
 
 pytestmark = pytest.mark.slow
 

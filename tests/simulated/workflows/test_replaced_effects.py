@@ -4,11 +4,11 @@ import asyncio
 from contextlib import contextmanager, nullcontext
 
 import pytest
+from tallystick.runs.changes import former_calls
 
 import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
-from tallystick.runs.changes import former_calls
 from tallystick.runs.identity import ONCE_PER, STEP_LABELS
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.simulated.workflows.test_check_runs import checked, repeated, waiting

@@ -7,8 +7,7 @@ from datetime import timedelta
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, poll, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, poll, simulated
 from tests.simulated.workflows.test_turn_inputs import turn
 
 pytestmark = pytest.mark.slow

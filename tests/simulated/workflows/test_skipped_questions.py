@@ -10,8 +10,7 @@ from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.notes import ASKED, Notes
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_status, simulated
-from tests.simulated.workflows.test_deploys import is_held
+from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
 from tests.simulated.workflows.test_kept_steps import post
 from tests.simulated.workflows.test_replaced_effects import without_origins
 from tests.simulated.workflows.test_replaced_steps import (
