@@ -126,6 +126,9 @@ class EarlierRelease:
             if note.value.get("new"):
                 yield Decision(allow=[digest_of(note.value["new"])], drop=[note.key])
         yield Decision(drop=[note.key for note in self._notes.of_kind(PASSED)])
+        if self._notes.has_any(DIVERGED):  # A `repeat` that named no call has noted the one that it passed over.
+            ids = (each.id for each in (*self._history.by_name.values(), *self._history.lasting.values()))
+            yield Decision(drop=[each for each in ids if self._notes.get(DIVERGED, digest_of(["repeat", each]))])
 
 
 def decision_about(run: str, history: RunHistory, hold: Note, answer: str) -> Decision | None:
