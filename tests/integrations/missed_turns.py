@@ -45,7 +45,7 @@ class MissedTurns:
     @pytest.mark.parametrize("deadline_s", [0.7, 4.5])  # That is during the first reply, or the second payment.
     def test_a_retry_is_held_before_a_call_that_a_later_turn_has_made(self, deadline_s):
         async def check(run):
-            assert "another turn has made that call" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "missed_turn"
             assert {world.begun[key] for key in world.bank} == {1}
             assert len(world.bank) == (2 if deadline_s < 1 else 4)
 

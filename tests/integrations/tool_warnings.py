@@ -207,7 +207,7 @@ class ToolWarnings:
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
-    def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(self, kind):
+    def test_a_run_is_held_if_the_tool_of_a_stored_turn_is_bound_to_another_item(self, kind):
         check_hold_for_other_item(kind, lambda _agent, refund: self.call(refund))
 
     def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):

@@ -195,7 +195,7 @@ def test_a_guardrail_that_refuses_an_unfinished_call_holds_the_run(verdict, deci
             await has_status(run := await client.agent("ann").start(with_fallback), "waiting")
             CODE["rejects"] = True
             await client.answer(await anext(client.questions()), value=True)
-            assert "now refuses a call of 'pay'" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "refused_call"
             assert world.bank == {}
             if decision == "repeat":
                 await run.resolve("repeat")
@@ -207,7 +207,7 @@ def test_a_guardrail_that_refuses_an_unfinished_call_holds_the_run(verdict, deci
     monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 100)
     monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)]])
     CODE.update(turn=turn, check="", rejects=False)
-    assert simulate(scenario) == ("done: go", 1)
+    assert simulate(scenario) == ("done: go", 0)
     assert list(world.bank.values()) == [3]
 
 
@@ -218,7 +218,7 @@ def test_so_it_does_after_a_kill_at_the_start_of_that_call(monkeypatch):
         return await answer(bot().clone(tools=[agents.function_tool(pay, tool_input_guardrails=[guardrail])]))
 
     monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)]])
-    assert "now refuses a call of 'pay'" in after_kill_in_tool(turn, is_held).detail
+    assert after_kill_in_tool(turn, is_held).divergence.code == "refused_call"
 
 
 @pytest.mark.long(keep=1)

@@ -244,6 +244,8 @@ class Loop:
         )
         is_doomed = outer is self.scope and self.earlier_end.had_failed
         async with end.calling(label, self._digest(label, place), is_doomed=is_doomed) as name:
+            if is_doomed and not self.replays_outcome(label, place):
+                self.earlier_end.check_unfinished_call(label, place)
             if self.given and self.given.is_allowed:  # One decision covers the whole turn.
                 outer.run.replay.journal.decisions.allow.add(digest_of(name))
             if label == f"model/{self.name}":

@@ -48,6 +48,11 @@ class RememberedEnd:
         if error and (self._goes_further(label, place) or (label == self._model_label and is_exceeded_limit(error))):
             raise error
 
+    def check_unfinished_call(self, label: str, place: JSON) -> None:
+        """Do the same before a call that has no outcome, since that error may have cut it off."""
+        if self._goes_further(label, place):
+            self.repeat_framework_error()
+
     def is_cancel_due(self, error: Exception | None) -> bool:
         """Return whether the run's cancel belongs in this loop, which now ends with a result or with this error."""
         if self._scope.inside or not (self._execution and self._execution.cancellation.is_pending):
