@@ -89,7 +89,7 @@ class ApprovedDefaults:
         tools, PROGRAM["body"] = [scenario.refund], lambda _: self.buy_with(tools[-1])
         info = simulate(deploy)
         assert list(world.bank.values()) == [9, 9]
-        assert info.error or any("constraints for 'amount'" in each for each in info.warnings)
+        assert info.error or info.is_held or any("constraints for 'amount'" in each for each in info.warnings)
 
     def test_a_call_is_refused_until_its_tool_takes_the_approved_arguments_again(self, monkeypatch):
         monkeypatch.setitem(scenario.SCRIPTS, "buy", [[("refund", [{"cents": 1, "fee": 2}])]])

@@ -104,13 +104,9 @@ def missing_call(scope: Scope, stored: StoredCall, reached: Call | None, error: 
 
 def _with_turns(scope: Scope, calls: Sequence[StoredCall]) -> list[str]:
     """Return the ids of some calls, and of the rest of their turns if they belong to a framework's agent."""
-
-    def turn_of(call: StoredCall) -> str:
-        return call.origin.identity and call.origin.identity + call.arguments.get(IN_LOOP[0], "")
-
-    turns = {turn_of(each) for each in calls} - {""}
+    turns = {each.turn for each in calls} - {""}
     stored = scope.run.replay.stored.in_scope(scope.id) if turns else ()
-    rest = (each.id for each in stored if each.id not in scope.asked and turn_of(each) in turns)
+    rest = (each.id for each in stored if each.id not in scope.asked and each.turn in turns)
     return sorted({*(each.id for each in calls), *rest})
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.identity import NOTE, ONCE, OTHERS_STEP, RECEIVE, call_parts, stored_label
+from tallystick.runs.identity import IN_LOOP, NOTE, ONCE, OTHERS_STEP, RECEIVE, call_parts, stored_label
 from tallystick.runs.log import EarlierStep, RunLog
 from tallystick.runs.notes import ASKED, CUT, FAILURE, OPENED, WAIT, Note
 from tallystick.runs.origin import NO_SCOPE, Origin, arguments_in, arguments_text
@@ -62,6 +62,11 @@ class StoredCall:
     @property
     def arguments(self) -> dict[str, str]:
         return arguments_in(self.origin.arguments)
+
+    @property
+    def turn(self) -> str:
+        """What the calls of one turn of a framework's agent have in common, or "" for any other call."""
+        return self.origin.identity and self.origin.identity + self.arguments.get(IN_LOOP[0], "")
 
     @property
     def short_name(self) -> str:

@@ -175,12 +175,15 @@ class Journal:
         if is_effect or not is_harmless:
             cursor.spare[call.label].append(call)
 
-    def make_spare(self, scope: Scope, first_seq: float, last_seq: float) -> None:
-        """Let the code leave out the calls that began between two seqs, since their work has gone to someone else."""
+    def make_spare(self, scope: Scope, first_seq: float, last_seq: float, *, is_harmless: bool = False) -> None:
+        """Let the code leave out the calls that began between two seqs, since their work has gone to someone else.
+
+        With `is_harmless`, the code may also replace those that aren't effects.
+        """
         cursor = self.cursor(scope)
         for each in cursor.required:
             if first_seq < each.seq < last_seq:
-                self._add_spare(cursor, each, is_harmless=False)
+                self._add_spare(cursor, each, is_harmless=is_harmless)
         cursor.required = [each for each in cursor.required if not first_seq < each.seq < last_seq]
         self.advance(scope)
 

@@ -9,7 +9,7 @@ from pydantic_ai.models.function import FunctionModel
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.changed_checks import ChangedChecks, after_kill_in_tool
-from tests.integrations.deploys import repeat_until_it_goes_on
+from tests.integrations.deploys import is_held, repeat_until_it_goes_on
 from tests.integrations.durable_scenario import SCRIPTS, pay, refund, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute, replayed
 from tests.integrations.pydantic_ai import test_durable
@@ -215,13 +215,10 @@ def test_a_hook_cannot_refuse_a_call_that_a_kill_has_interrupted_at_its_start(mo
             return args
 
         capabilities = [Hooks(before_tool_execute=check), TallystickDurability()]
-        try:
-            return (await Agent(bot().model, name="bot", tools=[pay], capabilities=capabilities).run("go")).output
-        except tallystick.Invalid as error:
-            return str(error)
+        return (await Agent(bot().model, name="bot", tools=[pay], capabilities=capabilities).run("go")).output
 
     monkeypatch.setitem(SCRIPTS, "go", [[("pay", 3)]])
-    assert "has begun a call of the tool 'pay'" in after_kill_in_tool(turn, lambda run: run.result(timeout_s=60))
+    assert after_kill_in_tool(turn, is_held).divergence.stored_call == "tool/pay"
 
 
 def test_a_retry_asks_the_agent_of_a_validator_about_its_new_reply():

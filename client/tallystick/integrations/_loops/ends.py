@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
@@ -119,6 +120,7 @@ class LoopEnd:
                 break
             scope.counts.next(digest)
             scope.record_call(name)
+            self._leave_out_checks(name)
         self._unfinished[name], cancels_before = label, cancels_of_task()
         try:
             if note := self._note("cancelled", name):
@@ -136,6 +138,13 @@ class LoopEnd:
             self._has_failed_call = True
             raise
         self._unfinished.pop(name, None)
+
+    def _leave_out_checks(self, name: str) -> None:
+        """The calls between a result and its rejection have judged that result, so a retry doesn't repeat them."""
+        replay, note = self._scope.run.replay, self._note("rejected", name)
+        if note and (stored := replay.stored.find(name)):
+            last_seq = note.seq if stored.seq < note.seq else math.inf  # Otherwise this execution has made them.
+            replay.journal.make_spare(self._scope, stored.seq, last_seq, is_harmless=True)
 
     async def is_cut_by_error(self, name: str) -> bool:
         """Return whether an error of the loop has cut off this call. Only a retry would then get its result."""

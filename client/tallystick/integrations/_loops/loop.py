@@ -51,6 +51,7 @@ from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.history import StoredCall
 from tallystick.runs.identity import call_key, call_name, call_parts
+from tallystick.runs.labels import APPROVAL
 from tallystick.runs.notes import BEGUN, FAILURE, Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
@@ -321,10 +322,23 @@ class Loop:
             first_error = error
         else:
             self.earlier_end.repeat_framework_error()
+            self._leave_out_later_replies()
             await self._repeat_old_mark("finish", None)
             return result
         await self._call_nothing("end")  # Within the handler, the run would be held for a new error.
         raise first_error
+
+    def _leave_out_later_replies(self) -> None:
+        """A retry may accept a reply that a validator had rejected, unless a later reply has led to a tool call."""
+        scope = self.scope or _scope()
+        replay, last = scope.run.replay, scope.run.replay.stored.find(self.last_reply)
+        if last is None or not replay.journal.is_behind(scope):
+            return
+        later = [each for each in replay.stored.in_scope(scope.id) if each.turn == last.turn and each.seq > last.seq]
+        later = [each for each in later if not each.label.startswith(("output/", "session/"))]
+        if later and not any(each.label.startswith(("tool/", APPROVAL)) for each in later):
+            seqs = [each.seq for each in later if scope.inside or replay.notes.precedes_retry(each.seq)]
+            replay.journal.make_spare(scope, last.seq, max(seqs, default=0) + 1, is_harmless=True)
 
     async def before_return(self) -> None:
         """Give a replay the run's cancel within a turn that hadn't ended. Its next call may be that of a `finally`."""
