@@ -25,7 +25,7 @@ import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from tallystick._model.digests import digest_of
@@ -75,6 +75,7 @@ class Cursor:
         required: the calls that it has yet to repeat, the newest first.
         next_seq: where the last of those began, or infinity. Any thread may read this.
         spare: by their labels, the spare calls that a new one must not replace.
+        waived: the labels of the calls that the rule no longer covers.
         moved_s: when the code last made a call, by the clock of the event loop.
         keeps_order: false once stored outcomes no longer wait, because tasks compete for locks.
     """
@@ -83,6 +84,7 @@ class Cursor:
         self.required: list[StoredCall] = []
         self.next_seq: float = math.inf
         self.spare: Final[dict[str, list[StoredCall]]] = defaultdict(list)
+        self.waived: Final[set[str]] = set()
         self.queue: list[_Waiter] = []
         self.behind_spare: Final[list[_Waiter]] = []
         self.waiter_count = 0
@@ -149,6 +151,8 @@ class Journal:
                 self._add_spare(cursor, each, is_harmless=True)
             elif follows_error or each.is_unplaced or each.origin.scope_id != scope.id:
                 self._add_spare(cursor, each, is_harmless=bool(each.origin.in_handler or self._cut_of(each.name)))
+            elif each.name in reopened and each.step and each.step.ended_seq:  # Its retry may have followed new calls.
+                cursor.required.append(replace(each, seq=each.step.ended_seq))
             else:
                 cursor.required.append(each)
         cursor.required.sort(key=lambda each: -each.seq)
@@ -185,6 +189,13 @@ class Journal:
             if first_seq < each.seq < last_seq:
                 self._add_spare(cursor, each, is_harmless=is_harmless)
         cursor.required = [each for each in cursor.required if not first_seq < each.seq < last_seq]
+        self.advance(scope)
+
+    def waive(self, scope: Scope, labels: Iterable[str]) -> None:
+        """Let the code add and leave out calls with these labels, because their caller prevents repeats by itself."""
+        cursor = self.cursor(scope)
+        cursor.waived.update(labels)
+        cursor.required = [each for each in cursor.required if each.label not in cursor.waived]
         self.advance(scope)
 
     def advance(self, scope: Scope) -> None:
@@ -239,7 +250,8 @@ class Journal:
     def _is_exempt(self, call: Call, cursor: Cursor) -> bool:
         """Entering a limit does nothing by itself, and an earlier release may have made a read without storing it."""
         is_unrecorded = call.label in UNRECORDED and any(each.is_old for each in cursor.required[-1:])
-        return call.label == LIMIT or is_unrecorded or digest_of(call.name) in self.decisions.allow
+        is_waived = call.label == LIMIT or call.label in cursor.waived
+        return is_waived or is_unrecorded or digest_of(call.name) in self.decisions.allow
 
     def _replaced_spares(self, call: Call, cursor: Cursor) -> list[StoredCall]:
         """Return the spare calls that a new one may repeat in another form."""

@@ -173,6 +173,8 @@ class Loop:
         given = None if self._labels else self.given
         if given:
             self.find_turn(label, place)
+            if given.is_allowed and (deciding := execution_of(outer)):  # The stored turn's approvals are obsolete.
+                deciding.waits.cuts.close_questions_in(outer.run.replay.journal.decisions.drop - outer.asked)
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         self.check_not_ended(label, place)
         runs_program = is_tool or (may_suspend and not (only_asks or is_effect))

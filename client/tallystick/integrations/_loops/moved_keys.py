@@ -18,12 +18,12 @@ from tallystick.workflows.execution import Execution
 def check_first_key(scope: Scope, label: str, *, is_own: bool) -> Invalid | None:
     """Store whether the first key that a scope uses is its own or that of a call in it. Any thread may call this.
 
-    If an earlier execution differed, return an error.
+    If an earlier attempt differed, return an error.
     """
     note = first_key_note(scope, scope.inside)
     if note and note.value["is_own"] == is_own:
         return None
-    if note and note.seq:
+    if note:
         problem = f"{label} runs again and begins with another effect_key than before, so its effect may happen twice"
         remedy = "Deploy the earlier code before you retry the run, or it will use the new key"
         if refusal := refuse_once(scope, problem, remedy):

@@ -345,7 +345,7 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
-            note_turn(cast("Scope", loop.scope), result.new_messages())
+            note_turn(loop, result.new_messages())
             if turn is None:  # Otherwise its save gets the cancel, and keeps the answer.
                 await loop.before_return()
             return result

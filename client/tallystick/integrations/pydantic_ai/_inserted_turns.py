@@ -7,13 +7,14 @@ load a history that may already have them, and aren't saved again if it does.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 from pydantic_ai import Conversation
 from pydantic_ai.conversation_store import ConversationConflict, ConversationEntry, ConversationStore
 from pydantic_ai.messages import ModelMessage
 
+from tallystick.integrations._loops.loop import Loop
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, replies_in, save_rest, set_last_cut
 from tallystick.integrations.pydantic_ai._late_turns import depends_on_history
 from tallystick.runs.scope import Scope, outside_runs
@@ -27,9 +28,12 @@ _replies: Final[WeakKeyDictionary[Scope, set[str]]] = WeakKeyDictionary()
 """The keys of the replies in the finished turns of a scope."""
 
 
-def note_turn(caller: Scope, messages: list[ModelMessage]) -> None:
+def note_turn(loop: Loop, messages: list[ModelMessage]) -> None:
     """Remember that a durable loop has made these messages, so that their keys are the same in each replay."""
+    caller = cast("Scope", loop.scope)
     _replies.setdefault(caller, set()).update(replies_in(messages))
+    if loop.given and loop.given.is_allowed:  # Otherwise each later load and save would need a decision of its own.
+        caller.run.replay.journal.waive(caller, ("conversation/read", "conversation/save", "conversation/part"))
 
 
 def durable_replies(caller: Scope, messages: list[ModelMessage]) -> list[str]:
