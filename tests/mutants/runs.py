@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from tallystick.runs.child_runs import ChildCall
-from tallystick.runs.origin import Counts, Wanted
+from tallystick.runs.counts import Counts
 from tallystick.runs.identity import ASK
+from tallystick.runs.journal import Journal
 from tallystick.runs.notes import FAILURE, Notes
 from tallystick.runs.retries.failures import Failures
 from tallystick.runs.scope import ResultOrder
 from tests.mutants.guard import Guard, replaced
 from tests.programs.histories import run_seed
 
-_SECOND_WAY = ("outcome", "arguments", "way", "repeat")
+_SECOND_WAY = ("outcome", "arguments", "way", "repeat", "alarm", "error")
 _get = Notes.get
 
 
@@ -37,7 +38,6 @@ GUARDS = (
     Guard("run-timeouts", _without_failures(of_questions=True), _run, _SECOND_WAY),
     Guard("run-forgetting", replaced(Failures, "forgotten_by", lambda *_: []), _run, ("recovery",)),
     Guard("run-order", replaced(ResultOrder, "wait", _nothing), _run, _SECOND_WAY),
-    Guard("run-counts", replaced(Counts, "_take", lambda *_: 1), _run, _SECOND_WAY),
-    Guard("run-counts-after-done", replaced(Wanted, "fits", lambda *_: True), _run, _SECOND_WAY),
+    Guard("run-counts", replaced(Counts, "next", lambda *_: 1), _run, _SECOND_WAY),
     Guard("run-children", replaced(ChildCall, "keep", _nothing), _run, _SECOND_WAY),
 )

@@ -7,11 +7,17 @@ Tallystick can't tell equal calls apart by it, but the checks can.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Protocol
 
 from tests.programs.program import CALLS, ROUNDS, Block, Statement
+
+type _Task = asyncio.Task[str]
+
+_LIMIT_S = 0.5
+"""The time limit of `wait_for`."""
 
 
 class ServiceError(ConnectionError):
@@ -41,6 +47,12 @@ class Place:
     def site(self, statement: Statement) -> str:
         return f"s{statement.number}{self.rounds}"
 
+    def in_lane(self, name: str) -> Place:
+        return replace(self, lane=self.lane + name)
+
+    def in_round(self, number: int) -> Place:
+        return replace(self, rounds=f"{self.rounds}.{number}")
+
 
 class Calls(Protocol):
     """What a program calls."""
@@ -55,6 +67,12 @@ class Calls(Protocol):
 
     async def is_done(self, kind: str, site: str) -> bool:
         """Return whether the step at a site has happened."""
+
+    async def is_patched(self, site: str) -> bool:
+        """Return whether the run takes the code that an edit has added at a site."""
+
+    async def work(self) -> None:
+        """Wait for a thread that makes no call. It takes another time in each execution."""
 
     def winner(self, site: str, first: str) -> str:
         """Return which call has won a race, given the one that returned first."""
@@ -114,7 +132,7 @@ async def _if(statement: Statement, calls: Calls, place: Place, last: str) -> st
 
 async def _loop(statement: Statement, calls: Calls, place: Place, last: str) -> str:
     for number in range(ROUNDS):
-        last = await execute(statement.blocks[0], calls, replace(place, rounds=f"{place.rounds}.{number}"), last)
+        last = await execute(statement.blocks[0], calls, place.in_round(number), last)
     return last
 
 
@@ -122,15 +140,27 @@ async def _done(statement: Statement, calls: Calls, place: Place, last: str) -> 
     """The loop of the guide: it asks `done` inside, and the step that happens once is the last in its block."""
     body, (final,) = statement.blocks
     for number in range(ROUNDS):
-        inner = replace(place, rounds=f"{place.rounds}.{number}")
+        inner = place.in_round(number)
         if not await calls.is_done(final.kind, inner.site(final)):
             await caught(execute((*body, final), calls, inner, last))
     return last
 
 
 async def _gather(statement: Statement, calls: Calls, place: Place, last: str) -> str:
-    lanes = [replace(place, lane=f"{place.lane}g{at}") for at in range(len(statement.blocks))]
-    branches = (execute(block, calls, lane, last) for block, lane in zip(statement.blocks, lanes, strict=True))
+    return await _all(execute(block, calls, place.in_lane(f"g{at}"), last) for at, block in enumerate(statement.blocks))
+
+
+async def _semaphore(statement: Statement, calls: Calls, place: Place, last: str) -> str:
+    semaphore = asyncio.Semaphore(1 + statement.number % 2)
+
+    async def limited(at: int, block: Block) -> str:
+        async with semaphore:
+            return await execute(block, calls, place.in_lane(f"m{at}"), last)
+
+    return await _all(limited(at, block) for at, block in enumerate(statement.blocks))
+
+
+async def _all(branches: Iterable[Awaitable[str]]) -> str:
     outcomes = await asyncio.gather(*branches, return_exceptions=True)
     for outcome in outcomes:
         if isinstance(outcome, BaseException):
@@ -138,16 +168,95 @@ async def _gather(statement: Statement, calls: Calls, place: Place, last: str) -
     return "+".join(map(str, outcomes))
 
 
+async def _compete(at: int, block: Block, calls: Calls, place: Place, last: str) -> str:
+    return f"{at}={await caught(execute(block, calls, place.in_lane(f'r{at}'), last))}"
+
+
 async def _race(statement: Statement, calls: Calls, place: Place, last: str) -> str:
     """Make calls at once, and go on with the one that ended first."""
     ended = []
 
     async def compete(at: int, block: Block) -> None:
-        outcome = await caught(execute(block, calls, replace(place, lane=f"{place.lane}r{at}"), last))
-        ended.append(f"{at}={outcome}")
+        ended.append(await _compete(at, block, calls, place, last))
 
     await asyncio.gather(*(compete(at, block) for at, block in enumerate(statement.blocks)))
     return calls.winner(place.site(statement), ended[0])
+
+
+@asynccontextmanager
+async def _competing(blocks: Sequence[Block], calls: Calls, place: Place, last: str) -> AsyncIterator[list[_Task]]:
+    """Start a task for each block, and leave none behind."""
+    tasks = [asyncio.create_task(_compete(at, block, calls, place, last)) for at, block in enumerate(blocks)]
+    try:
+        yield tasks
+        await asyncio.wait(tasks)
+    except asyncio.CancelledError:
+        for task in tasks:
+            task.cancel()
+        raise
+    finally:
+        if not calls.is_dead:
+            await asyncio.gather(*tasks, return_exceptions=True)
+    for task in tasks:
+        task.result()
+
+
+async def _wait(statement: Statement, calls: Calls, place: Place, last: str) -> str:
+    """Execute the last block as soon as one of the others has ended, beside those that haven't."""
+    async with _competing(statement.blocks[:-1], calls, place, last) as tasks:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        first = calls.winner(place.site(statement), "&".join(sorted(task.result() for task in done)))
+        return await caught(execute(statement.blocks[-1], calls, place, first))
+
+
+async def _as_completed(statement: Statement, calls: Calls, place: Place, last: str) -> str:
+    """Execute the last block for each of the others, in the order in which they end."""
+    async with _competing(statement.blocks[:-1], calls, place, last) as tasks:
+        for number, ended in enumerate(asyncio.as_completed(tasks)):
+            inner = place.in_round(number)
+            outcome = calls.winner(inner.site(statement), await ended)
+            last = await caught(execute(statement.blocks[-1], calls, inner, outcome))
+    return last
+
+
+async def _wait_for(statement: Statement, calls: Calls, place: Place, last: str) -> str:
+    """The second block is the fallback."""
+    try:
+        return await asyncio.wait_for(execute(statement.blocks[0], calls, place, last), _LIMIT_S)
+    except TimeoutError:
+        return await execute(statement.blocks[1], calls, place, "timeout")
+
+
+async def _task_group(statement: Statement, calls: Calls, place: Place, last: str) -> str:
+    """The first failure cuts off the calls of the other tasks. Every execution must have got equally far by then."""
+    outcomes = [last] * len(statement.blocks)
+
+    async def work(at: int, block: Block) -> None:
+        for each in block:
+            outcomes[at] = await execute((each,), calls, place.in_lane(f"t{at}"), outcomes[at])
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            for at, block in enumerate(statement.blocks):
+                group.create_task(work(at, block))
+    except BaseExceptionGroup as failed:
+        errors = sorted(failed.exceptions, key=lambda error: isinstance(error, FAILURES))
+        if isinstance(errors[0], FAILURES):
+            calls.winner(place.site(statement), "+".join([*outcomes, *map(outcome_of, errors)]))
+    else:
+        return "+".join(outcomes)
+    raise errors[0]
+
+
+async def _thread(statement: Statement, calls: Calls, place: Place, last: str) -> str:
+    await calls.work()
+    return await execute(statement.blocks[0], calls, place, last)
+
+
+async def _patched(statement: Statement, calls: Calls, place: Place, last: str) -> str:
+    if await calls.is_patched(place.site(statement)):
+        await caught(execute(statement.blocks[0], calls, place))
+    return last
 
 
 async def _enter(statement: Statement, calls: Calls, place: Place, last: str) -> str:
@@ -172,6 +281,13 @@ _STATEMENTS = {
     "done": _done,
     "gather": _gather,
     "race": _race,
+    "wait": _wait,
+    "as_completed": _as_completed,
+    "wait_for": _wait_for,
+    "semaphore": _semaphore,
+    "task_group": _task_group,
+    "thread": _thread,
+    "patched": _patched,
     "child": _enter,
     "equal_child": _enter,
     "nested": _enter,

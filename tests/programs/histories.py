@@ -11,11 +11,11 @@ from functools import partial
 from random import Random
 from unittest.mock import patch
 
-from tallystick import Client, RunCancelled, StepStatus
+from tallystick import Client, Conflict, RunCancelled, StepStatus
 from tallystick._model.question_names import is_hold
 from tallystick.testing import SimCluster
 from tests.programs.deploys import DeployedProcess, Deploys
-from tests.programs.edits import check_repeats, edited, is_due_refusal, with_payments
+from tests.programs.edits import check_repeats, edited, with_patches, with_payments
 from tests.programs.execution import FAILURES, OwnError, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
 from tests.programs.process import CLEANUP, RUN_ID, Body, CheckProcess, Process, WorkerProcess, workflow
@@ -23,7 +23,7 @@ from tests.programs.program import Block, generate, generate_workflow, smaller, 
 from tests.programs.reference import Broken, check, check_so_far
 from tests.programs.world import LONG_S, TIMEOUT_S, World
 
-USUAL = ("late", "everywhere", "sometimes", "recovered", "refactored", "changed")
+USUAL = ("late", "everywhere", "sometimes", "recovered", "refactored", "changed", "patched")
 """The histories of every seed, which are methods of `_Histories`. `separately` takes many times as long."""
 OF_WORKFLOWS = (
     "workflow_late",
@@ -32,6 +32,7 @@ OF_WORKFLOWS = (
     "workflow_cancelled",
     "workflow_refactored",
     "workflow_changed",
+    "workflow_patched",
     "workflow_deployed",
 )
 """The histories in which the program is a workflow. They need a simulated node."""
@@ -157,6 +158,13 @@ class _Histories:
 
     async def changed(self, *, is_workflow: bool = False) -> None:
         """Kill after an effect, change the program's calls, and go on with more kills until the run ends or is held."""
+        await self._edited(edited, is_workflow=is_workflow)
+
+    async def patched(self, *, is_workflow: bool = False) -> None:
+        """As `changed`, with new calls behind `patched`. The run must not be held."""
+        await self._edited(with_patches, is_workflow=is_workflow)
+
+    async def _edited(self, edit: Callable[[Block, Random], Block], *, is_workflow: bool) -> None:
         rng, kind = Random(f"edits {self._seed}"), WorkerProcess if is_workflow else Process
         program = first = with_payments(self._program)
 
@@ -172,14 +180,16 @@ class _Histories:
                 await client.agent(AGENT).start(workflow, id=RUN_ID)
             for _ in range(_STARTS_MOST):
                 process, error = await self._start(_body(program), dies_at, kind)
-                if not (isinstance(error, RunCancelled | None) or is_due_refusal(error, first, program, self._world)):
+                if error is not None and not _is_held(error):
                     raise Broken(f"error: the run raised {error!r}")
-                check_repeats(first, self._world, is_workflow=is_workflow)
+                if (error or self._world.has_alarm) and (program == first or edit is with_patches):
+                    raise Broken(f"alarm: the program has no undeclared change, but was held: {error!r}")
+                check_repeats(self._world)
                 await asyncio.sleep(_LANDING_S)
                 if not process.is_dead or (not is_workflow and await _has_ended(client)):
                     return
                 if program is first:
-                    program, self._world.version = edited(first, rng), rng.randrange(2)
+                    program, self._world.version = edit(first, rng), rng.randrange(2)
                     self._world.lines.append(f"EDITED to\n{text(program)}")
             raise Broken("progress: the run never ends")
 
@@ -246,6 +256,10 @@ class _Histories:
     async def workflow_changed(self) -> None:
         """As `changed`."""
         await self.changed(is_workflow=True)
+
+    async def workflow_patched(self) -> None:
+        """As `patched`."""
+        await self.patched(is_workflow=True)
 
     async def workflow_cancelled(self) -> None:
         """Cancel near a random point. From then on, kill at each point, so that the cleanup is executed many times."""
@@ -347,6 +361,11 @@ class _Histories:
 
 def _body(program: Block) -> Body:
     return lambda calls: caught(execute(program, calls, Place()))
+
+
+def _is_held(error: BaseException) -> bool:
+    """A held workflow is cancelled by `_answer_all`, and a plain run raises the fields of the hold."""
+    return isinstance(error, RunCancelled) or (isinstance(error, Conflict) and "code" in error.metadata)
 
 
 def _only_at(number: int) -> Callable[[str], bool]:

@@ -15,7 +15,7 @@ from functools import cache
 from typing import Any
 
 import tallystick
-from tallystick import Agent, Unavailable
+from tallystick import Agent, Conflict, Unavailable
 from tallystick._model.step_names import is_bookkeeping
 from tallystick.testing import SimCluster
 from tallystick_node.sim.loop import State
@@ -95,9 +95,9 @@ class Process:
                     name = name.rpartition(":")[0]
                 await self.point(f"{kind} {request.agent.agent} {name}")
                 is_alarm = ":tallystick.diverged:" in name or ":tallystick.held:" in name
-                if is_alarm and not any(is_right(request, self.world) for is_right in _RIGHT_WARNINGS):
+                if is_alarm and not _rightly_warns_of_cleanup(request, self.world):
                     self.world.has_alarm = True
-                    self.world.lines.append("ALARM")
+                    self.world.lines.append(f"ALARM {getattr(request, 'result', b'')[:400]}")
             return await write(method, request, **options)
 
         calls.write = watched
@@ -135,6 +135,8 @@ class _Call:
     site: str
     body: Body | None = None
     calls: Calls | None = None
+    follows: tuple[str, ...] = ()
+    """The stalled sites that the code had cut off before it made this call."""
 
 
 _CALL: ContextVar[_Call] = ContextVar("call")
@@ -145,7 +147,7 @@ async def _function(agent: Agent, _argument: str) -> str:
     return await call.body(_AgentCalls(call.process, agent))
 
 
-@tallystick.workflow(name="generated", max_recoveries=1000, strict=True)
+@tallystick.workflow(name="generated", max_recoveries=1000)
 async def workflow(agent: Agent) -> str:
     """If it is cancelled, it cleans up with a step that gets all the outcomes that this execution has learned."""
     call = _CALL.get()
@@ -162,6 +164,7 @@ async def _request(kind: str, argument: str, key: str = "") -> str:
     call = _CALL.get()
     await call.process.point(f"effect {call.site}")
     effect, takes_s = call.process.world.request(call.site, call.agent, kind, argument, key)
+    call.process.world.given_up.update(call.follows)
     await asyncio.sleep(takes_s)
     if effect.has_failed:
         raise ServiceError(effect.outcome)
@@ -205,7 +208,7 @@ async def _nested(_argument):
     return await call.body(call.calls)
 
 
-_STEPS = {"plain": _plain, "retried": _retried, "keyed": _keyed, "state": _state}
+_STEPS = {"plain": _plain, "retried": _retried, "keyed": _keyed, "stalled": _keyed, "state": _state}
 _ONCE = {"once": _once, "once_unkeyed": _once_unkeyed}
 
 
@@ -251,6 +254,7 @@ class _AgentCalls:
         self._process = process
         self._world = process.world
         self._agent = agent
+        self._cut: list[str] = []
         self.learned: list[str] = []
         """The sites whose outcomes it has got, without those inside steps."""
 
@@ -272,7 +276,7 @@ class _AgentCalls:
         else:
             timeout_s = TIMEOUT_S if kind == "ask_with_timeout" else None
             calling = self._agent.ask(argument, response_schema=_ANSWER, timeout_s=timeout_s)
-        return await self._recorded(_Call(self._process, self._agent.name, site), argument, calling)
+        return await self._recorded(_Call(self._process, self._agent.name, site, follows=(*self._cut,)), argument, calling)
 
     async def _sleep(self, site: str, seconds: float) -> str | None:
         now_s = asyncio.get_running_loop().time
@@ -292,6 +296,8 @@ class _AgentCalls:
     async def _recorded(self, call: _Call, argument: str, calling: Awaitable[Any]) -> Any:
         self._world.calls[call.site].add(argument)
         _CALL.set(call)
+        if sys.exception():
+            self._world.in_handlers.add(call.site)
         cleans_up = isinstance(sys.exception(), asyncio.CancelledError) and "CANCEL" in self._world.lines
         try:
             result = await _function_at(call.site.partition(".")[0], self._world.version)(calling)
@@ -300,12 +306,28 @@ class _AgentCalls:
             self._world.see(call.site, outcome_of(error))
             self.learned.append(call.site)
             raise
+        except asyncio.CancelledError:
+            self._world.cancelled.add(call.site)
+            self._cut += [call.site] * (self._world.kinds[call.site] == "stalled")
+            raise
+        except Conflict:
+            self._world.has_alarm = True
+            raise
         self._world.see(call.site, result or "")
         self.learned.append(call.site)
         return result
 
     async def is_done(self, kind: str, site: str) -> bool:
         return await _once_step(kind, site.count(".")).done(site)
+
+    async def is_patched(self, site: str) -> bool:
+        is_patched = await self._agent.patched(site)
+        self._world.lines.append(f"  patched {site}: {is_patched}")
+        return is_patched
+
+    async def work(self) -> None:
+        for _ in range(self._world.thread_jobs()):
+            await asyncio.to_thread(int)
 
     def winner(self, site: str, first: str) -> str:
         self._world.see(site, first)
@@ -319,16 +341,3 @@ def _rightly_warns_of_cleanup(request, world: World) -> bool:
         return True
     is_due = "CANCEL" in world.lines and any(line.startswith("KILL") for line in world.lines)
     return is_due and b"cleanup inside that call may not have run" in text
-
-
-def _rightly_warns_of_repeat(request, world: World) -> bool:
-    """A run has to say if it has used a key, and calls a step that has failed again with the same arguments."""
-    if b"is now called again with the same arguments" not in request.SerializeToString():
-        return False
-    failed = [site for site, outcomes in world.seen.items() if any("Error" in each for each in outcomes)]
-    calls = {site: {(world.kinds.get(site), each) for each in arguments} for site, arguments in world.calls.items()}
-    is_repeated = any(calls[other] & calls.get(site, set()) for site in failed for other in calls if other != site)
-    return is_repeated and any(effects[0].kind == "keyed" for effects in world.effects.values() if effects)
-
-
-_RIGHT_WARNINGS = (_rightly_warns_of_cleanup, _rightly_warns_of_repeat)

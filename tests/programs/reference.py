@@ -23,7 +23,7 @@ class Broken(Exception):
 def check_so_far(world: World) -> None:
     """Raise `Broken` if the processes of an unfinished run already contradict each other."""
     if world.has_alarm:
-        raise Broken("alarm: the program makes the same calls, but got a warning or a hold")
+        raise Broken("alarm: the program makes the same calls, but got a warning, a hold or a Conflict")
     for site, outcomes in world.seen.items():
         if len(outcomes) > 1:
             raise Broken(f"outcome: {site} had several: {sorted(outcomes)}")
@@ -77,6 +77,9 @@ class _Reference:
     async def is_done(self, _kind: str, _site: str) -> bool:
         return False
 
+    async def work(self) -> None:
+        pass
+
     def winner(self, site: str, _first: str) -> str:
         return self._seen(site)
 
@@ -100,6 +103,10 @@ class _Reference:
     async def _call(self, kind: str, site: str, argument: str) -> str:
         if self._world.has_replaced_cancel and site not in self._world.seen and not self._has_got_cancel:
             self._has_got_cancel = True  # It has come at the first call that never ended.
+            raise asyncio.CancelledError
+        if kind == "stalled":
+            await asyncio.Event().wait()
+        if site in self._world.cancelled and site not in self._world.seen:  # A `TaskGroup` has cut it off.
             raise asyncio.CancelledError
         if kind.startswith("ask"):
             return self._answer(site, argument)

@@ -17,6 +17,7 @@ LONG_S = 2.5
 """A workflow that waits for so long gives up its worker."""
 SLEEPS_S = {"sleep": 0.05, "long_sleep": LONG_S}
 
+_STALLED_S = 3600.0
 _FAILING_SHARE = 0.3
 _SAME_SHARE = 0.8
 """The share of repeated requests that end as the last one did. Otherwise few failures would outlast their kills."""
@@ -28,8 +29,7 @@ class Effect:
 
     Attributes:
         outcome: the answer, or the text of the failure.
-        is_repeat: the program had already learned the outcome of its site.
-        follows_alarm: a run had stored a warning or a hold by then.
+        is_repeat: the program had already learned the outcome of its site, or had acted on its timeout.
     """
 
     agent: str
@@ -39,7 +39,6 @@ class Effect:
     outcome: str
     has_failed: bool
     is_repeat: bool
-    follows_alarm: bool
 
 
 class World:
@@ -47,12 +46,15 @@ class World:
 
     Attributes:
         works: whether services have stopped failing, and the person answers at once.
-        has_alarm: whether a run has stored a warning or a hold about its replay.
+        has_alarm: whether a run has stored a warning or a hold about its replay, or has raised `Conflict`.
         has_replaced_cancel: whether a call has failed in a cleanup, so that its error took the place of a cancel.
         version: of the source. Each has another comment, and from 1 on the steps have an optional parameter.
         effects: by site.
         calls: by site, the arguments with which the program has called it.
         seen: by site, the outcomes that the program has learned.
+        cancelled: the sites whose calls have ended with `CancelledError`.
+        given_up: the stalled ones among them after which the program has sent another request.
+        in_handlers: the sites that were called while the program handled an error.
         outcomes: of all requests, in their order.
         answers: the question of each answer.
         denials: by site, how often the person said that a step did not happen.
@@ -72,6 +74,9 @@ class World:
         self.calls: defaultdict[str, set[str]] = defaultdict(set)
         self.kinds: dict[str, str] = {}
         self.seen: defaultdict[str, set[str]] = defaultdict(set)
+        self.cancelled: set[str] = set()
+        self.given_up: set[str] = set()
+        self.in_handlers: set[str] = set()
         self.outcomes: list[str] = []
         self.answers: dict[str, str] = {}
         self.denials = Counter[str]()
@@ -91,10 +96,14 @@ class World:
         for known in earlier:
             if key and known.key == key and not known.has_failed:
                 outcome, has_failed = known.outcome, False
-        earlier.append(Effect(agent, kind, argument, key, outcome, has_failed, site in self.seen, self.has_alarm))
+        earlier.append(Effect(agent, kind, argument, key, outcome, has_failed, site in self.seen or site in self.given_up))
         self.outcomes.append(outcome)
         self.lines.append(f"  effect {site} {kind}({argument}) {'fails' if has_failed else 'gives'} {outcome}")
-        return earlier[-1], rng.choice((0.0, 0.0, 0.001, 0.003, 0.02))
+        return earlier[-1], _STALLED_S if self.kinds[site] == "stalled" else rng.choice((0.0, 0.0, 0.001, 0.003, 0.02))
+
+    def thread_jobs(self) -> int:
+        """Return how many jobs a piece of work on a thread has this time."""
+        return Random(f"{self._seed} {len(self.lines)}").choice((1, 4, 30))
 
     def see(self, site: str, outcome: str) -> None:
         """Record what the program has learned."""
