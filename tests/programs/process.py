@@ -95,7 +95,7 @@ class Process:
                     name = name.rpartition(":")[0]
                 await self.point(f"{kind} {request.agent.agent} {name}")
                 is_alarm = ":tallystick.diverged:" in name or ":tallystick.held:" in name
-                if is_alarm and not _rightly_warns_of_cleanup(request, self.world):
+                if is_alarm and not any(is_right(request, self.world) for is_right in _RIGHT_WARNINGS):
                     self.world.has_alarm = True
                     self.world.lines.append(f"ALARM {getattr(request, 'result', b'')[:400]}")
             return await write(method, request, **options)
@@ -341,3 +341,18 @@ def _rightly_warns_of_cleanup(request, world: World) -> bool:
         return True
     is_due = "CANCEL" in world.lines and any(line.startswith("KILL") for line in world.lines)
     return is_due and b"cleanup inside that call may not have run" in text
+
+
+def _rightly_warns_of_repeat(request, world: World) -> bool:
+    """A run has to say if it has used a key, and calls a step that has failed again with the same arguments."""
+    if b"is now called again with the same arguments" not in request.SerializeToString():
+        return False
+    failed = [site for site, outcomes in world.seen.items() if any("Error" in each for each in outcomes)]
+    failed += world.cancelled
+    kinds = {site: kind.replace("stalled", "keyed") for site, kind in world.kinds.items()}
+    calls = {site: {(kinds.get(site), each) for each in arguments} for site, arguments in world.calls.items()}
+    is_repeated = any(calls[other] & calls.get(site, set()) for site in failed for other in calls if other != site)
+    return is_repeated and any(effects[0].kind == "keyed" for effects in world.effects.values() if effects)
+
+
+_RIGHT_WARNINGS = (_rightly_warns_of_cleanup, _rightly_warns_of_repeat)

@@ -1,4 +1,4 @@
-"""An agent that answers tickets: killed at any time, changed in between, and each customer gets one answer."""
+"""An agent that answers tickets: killed at any time, refused in another order, and each customer gets one answer."""
 
 from __future__ import annotations
 
@@ -140,12 +140,15 @@ async def answer_through_kills(person: tallystick.Client, tmp_path: Path, kills:
 
         approved: list[str] = []
         approving = asyncio.create_task(approve())
-        for number in range(kills):
-            await program.kill_after(chance.randint(1, 3), "reversed" if number % 3 == 2 else "forward")
+        for _ in range(kills):
+            await program.kill_after(chance.randint(1, 3), "forward")
             if not has_folder:
                 lease = await person.agent("support").describe_lease()
                 await person.agent("support").release_lease(lease.epoch)  # else the next one waits until it expires
-        await program.finish("reversed")
+        before = program.lines()
+        assert "Conflict" in await program.finish("reversed", code=1)
+        assert program.lines() == before
+        await program.finish("forward")
         approving.cancel()
         await asyncio.wait((approving,))
         assert approving.cancelled()
@@ -162,7 +165,7 @@ async def answer_through_kills(person: tallystick.Client, tmp_path: Path, kills:
     assert {answers[ticket] for ticket in (3, 9, 17)} <= set(approved)
 
     done = len(program.lines())
-    await program.finish("forward")  # a new run: all of it is done
+    await program.finish("reversed")  # a new run: all of it is done
     assert len(program.lines()) == done
 
 

@@ -277,13 +277,15 @@ def booking(agent):
             agent.save({"is_released": True})
 
 
-def test_a_thread_cleans_up_without_the_permit_of_an_added_block(tmp_path):
+def test_a_thread_cleans_up_once_it_has_the_permit_of_an_added_block(tmp_path):
     _deployed.clear()
     with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as client, client.worker(booking, guarding):
         run, holder = client.agent("a").start(booking), client.agent("holder").start(guarding)
         until_sync(lambda: run.status() == holder.status() == "waiting")
         _deployed.set()
         run.cancel()
+        until_sync(lambda: any(each.agent == "a" and not each.is_held for each in client.permits(MUTEX)))
+        client.agent("holder").send("leave")
         until_sync(lambda: run.status().has_ended)
         assert (run.status(), client.agent("a").get_state()) == ("cancelled", {"is_released": True})
 

@@ -399,14 +399,21 @@ def test_an_attempt_that_timed_out_keeps_the_failures_of_its_steps(world):
     assert world.effects == ["fallback"]
 
 
-def test_wait_for_around_a_step_gets_a_warning_if_the_run_goes_on(world, run_warnings):
-    async def work(agent):
-        with suppress(TimeoutError):
-            await asyncio.wait_for(world.flaky("slow", 60), 1)
+def test_a_call_that_wait_for_has_cut_off_times_out_again_without_being_made(world):
+    @step
+    async def quote():
+        world.effects.append("asked")
+        await asyncio.sleep(60 if world.execution == 1 else 0)
 
-    assert world.play(work) == ["ok"]
-    (warning,) = run_warnings()
-    assert "flaky was cancelled" in warning
+    async def work(agent):
+        try:
+            await asyncio.wait_for(quote(), 1)
+        except TimeoutError:
+            await world.do("fallback")
+        world.kill()
+
+    assert world.play(work) == ["Killed", "ok"]
+    assert world.effects == ["asked", "fallback"]
 
 
 def test_a_key_without_once_per_is_that_of_one_call_in_one_run(world):
@@ -427,7 +434,7 @@ def test_a_key_without_once_per_is_that_of_one_call_in_one_run(world):
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("order", ["same", "reversed", "parallel", "compacted"])
+@pytest.mark.parametrize("order", ["same", "parallel", "compacted"])
 def test_each_customer_gets_the_voucher_that_was_made_for_them(world, order):
     async def serve(customer):
         if not await world.send.done(customer):
@@ -438,11 +445,11 @@ def test_each_customer_gets_the_voucher_that_was_made_for_them(world, order):
             await world.send(customer, voucher)
 
     async def campaign(agent):
-        customers = ["ann", "bob", "cy"][:: -1 if order != "same" and world.execution > 1 else 1]
+        customers = ["ann", "bob", "cy"][:: -1 if order == "parallel" and world.execution > 1 else 1]
         if order == "parallel":
             await asyncio.gather(*map(serve, customers))
         else:
-            for customer in customers:
+            for customer in customers[: 2 if world.execution == 1 else 3]:
                 await serve(customer)
         if order == "compacted" and world.execution == 1:
             assert not (await agent.compact()).held
@@ -451,7 +458,19 @@ def test_each_customer_gets_the_voucher_that_was_made_for_them(world, order):
     made = {}
     assert world.play(campaign) == ["Killed", "ok"]
     assert len({voucher for _, voucher in world.effects}) == 3
-    assert order == "compacted" or dict(world.effects) == made
+    assert dict(world.effects) == made
+
+
+def test_a_list_in_another_order_is_refused_before_anybody_gets_the_wrong_voucher(world):
+    async def campaign(agent):
+        for customer in ["ann", "bob"][:: -1 if world.execution == 2 else 1]:
+            if not await world.send.done(customer):
+                voucher = await world.voucher()
+                world.kill()
+                await world.send(customer, voucher)
+
+    assert world.play(campaign) == ["Killed", "Conflict", "ok"]
+    assert world.effects == [("ann", "V1"), ("bob", "V2")]
 
 
 @pytest.mark.slow(keep=1)
@@ -475,7 +494,7 @@ def test_an_equal_call_after_the_loop_gets_no_customers_voucher(world, is_parall
     assert world.effects[2:] == ["V3"]
 
 
-def test_one_customer_does_not_get_the_failure_or_the_question_of_another(world):
+def test_one_customer_does_not_get_the_failure_of_another(world):
     async def campaign(agent):
         for customer in ("ann", "bob"):
             if not await world.send.done(customer):
@@ -483,7 +502,7 @@ def test_one_customer_does_not_get_the_failure_or_the_question_of_another(world)
                 with suppress(ConnectionError):
                     stock = await world.flaky("bad stock")
                 with suppress(TimeoutError):
-                    stock += f", {await agent.ask('Fine?', timeout_s=0)}"
+                    stock += f", {await agent.ask(f'Fine for {customer}?', timeout_s=0)}"
                 await world.send(customer, stock)
                 world.kill()
 
@@ -592,7 +611,7 @@ def test_the_failure_of_a_child_is_remembered(world, gives_up):
     assert world.effects == ["fallback"]
 
 
-def test_a_result_that_would_change_is_returned_as_it_is_with_a_warning(world, run_warnings):
+def test_a_child_whose_result_would_change_in_the_store_is_refused(world):
     async def child(agent):
         return (1, 2)
 
@@ -600,9 +619,8 @@ def test_a_result_that_would_change_is_returned_as_it_is_with_a_warning(world, r
         world.effects.append(await world.client.agent("child").run(child))
         world.kill()
 
-    assert world.play(parent) == ["Killed", "ok"]
-    assert world.effects == [(1, 2)] * 2
-    assert "child runs again" in run_warnings()[0]
+    assert world.play(parent, executions=1) == ["Invalid"]
+    assert world.effects == []
 
 
 def test_a_child_that_finishes_just_as_its_caller_ends_returns_its_result(world, monkeypatch):
@@ -669,7 +687,7 @@ def edited_campaign(world, body):
 @pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("customers", [["ann", "bob"], ["ann"]])
 @pytest.mark.parametrize("is_stored", [True, False])
-def test_a_call_after_the_loop_gets_no_customers_voucher_after_an_edit(world, caplog, customers, is_stored):
+def test_a_call_after_the_loop_gets_no_customers_voucher_after_an_edit(world, customers, is_stored):
     body = f"""
     for customer in {customers}:
         if not await world.send.done(customer):
@@ -681,13 +699,9 @@ def test_a_call_after_the_loop_gets_no_customers_voucher_after_an_edit(world, ca
     """
     assert world.play(edited_campaign(world, body)) == ["Killed", "ok"]
     assert world.effects[-1] == f"V{len(customers) + 1}"
-    assert ("can't know whether" in caplog.text) != is_stored
 
 
-def test_a_call_that_is_a_task_gets_no_customers_voucher(world, monkeypatch):
-    # On a real event loop such a call has no place. Here it would have that of the simulated loop.
-    monkeypatch.setattr("tallystick.runs.scope.call_site", lambda *_: "")
-
+def test_a_call_that_is_a_task_gets_no_customers_voucher(world):
     async def campaign(agent):
         for customer in ("ann", "bob"):
             if not await world.send.done(customer):
