@@ -14,7 +14,6 @@ from tests.programs.reference import Broken
 from tests.programs.world import World
 
 
-
 def with_payments(program: Block) -> Block:
     """Follow each plain step by an effect that takes its answer. Calls get their site, so that a repeat shows."""
 
@@ -48,7 +47,9 @@ def with_patches(program: Block, rng: Random) -> Block:
     def patched(each: Statement) -> Block:
         if each.kind in ("raise", "raise_own", "stalled") or each.kind.startswith("once") or rng.random() < 0.5:
             return (each,)
-        return Statement(200 + each.number, "patched", ((Statement(400 + each.number, "keyed", extra="{site}"),),)), each
+        return Statement(
+            200 + each.number, "patched", ((Statement(400 + each.number, "keyed", extra="{site}"),),)
+        ), each
 
     return _mapped(program, lambda block: tuple(new for each in block for new in patched(each)))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -19,7 +19,7 @@ from tests.programs.edits import check_repeats, edited, with_patches, with_payme
 from tests.programs.execution import FAILURES, OwnError, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
 from tests.programs.process import CLEANUP, RUN_ID, Body, CheckProcess, Process, WorkerProcess, workflow
-from tests.programs.program import Block, generate, generate_workflow, smaller, text
+from tests.programs.program import KINDS, Block, generate, generate_workflow, smaller, text
 from tests.programs.reference import Broken, check, check_so_far
 from tests.programs.world import LONG_S, TIMEOUT_S, World
 
@@ -84,9 +84,11 @@ def run_seed(
         return cluster.run(lambda _: checking.run(cluster, histories))
 
 
-def run_workflow_seed(seed: int, histories: Sequence[str] = OF_WORKFLOWS) -> Failure | None:
+def run_workflow_seed(
+    seed: int, histories: Sequence[str] = OF_WORKFLOWS, kinds: Mapping[str, int] = KINDS
+) -> Failure | None:
     """Check the workflow of a seed."""
-    return run_seed(seed, histories, generate_workflow(seed), has_node=True)
+    return run_seed(seed, histories, generate_workflow(seed, kinds), has_node=True)
 
 
 def shrink(seed: int, failure: Failure, *, has_node: bool = False) -> Failure:

@@ -276,7 +276,9 @@ class _AgentCalls:
         else:
             timeout_s = TIMEOUT_S if kind == "ask_with_timeout" else None
             calling = self._agent.ask(argument, response_schema=_ANSWER, timeout_s=timeout_s)
-        return await self._recorded(_Call(self._process, self._agent.name, site, follows=(*self._cut,)), argument, calling)
+        return await self._recorded(
+            _Call(self._process, self._agent.name, site, follows=(*self._cut,)), argument, calling
+        )
 
     async def _sleep(self, site: str, seconds: float) -> str | None:
         now_s = asyncio.get_running_loop().time

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from random import Random
+from typing import Any
 
 STEPS = ("plain", "retried", "keyed", "once", "once_unkeyed", "state")
 WAITS = ("sleep", "long_sleep", "receive", "receive_with_timeout")
@@ -32,7 +33,7 @@ BASIC_KINDS = {
     "nested": 1,
 }
 """The weights of the statements that need no more of asyncio than `gather`."""
-_KINDS = BASIC_KINDS | {"wait": 2, "as_completed": 2, "wait_for": 2, "semaphore": 2, "task_group": 2, "thread": 2}
+KINDS = BASIC_KINDS | {"wait": 2, "as_completed": 2, "wait_for": 2, "semaphore": 2, "task_group": 2, "thread": 2}
 _PARALLEL = ("gather", "race", "wait", "as_completed", "semaphore", "task_group")
 _CUT_CALLS = ("plain", "plain", "retried", "keyed", "once", "ask")
 """The calls in a `TaskGroup`. If it cuts one off, nothing of that call shows in the state or the inbox."""
@@ -62,12 +63,22 @@ class Statement:
 Block = tuple[Statement, ...]
 
 
-def generate(seed: int, kinds: Mapping[str, int] = _KINDS) -> Block:
+def block_of(*statements: Any, numbers: Iterator[int] | None = None) -> Block:
+    """Return the program of these statements. Each is a kind, or a kind followed by its blocks."""
+    numbers = numbers or itertools.count(1)
+    parts = [(each,) if isinstance(each, str) else each for each in statements]
+    return tuple(
+        Statement(next(numbers), kind, tuple(block_of(*inner, numbers=numbers) for inner in blocks))
+        for kind, *blocks in parts
+    )
+
+
+def generate(seed: int, kinds: Mapping[str, int] = KINDS) -> Block:
     """Return the program of a seed."""
     return _Generator(Random(f"program {seed}"), kinds).block(0, most=3)
 
 
-def generate_workflow(seed: int, kinds: Mapping[str, int] = _KINDS) -> Block:
+def generate_workflow(seed: int, kinds: Mapping[str, int] = KINDS) -> Block:
     """Return the program of a seed, with waits in the place of some calls that are in no step or child."""
     rng = Random(f"waits {seed}")
 

@@ -96,7 +96,9 @@ class World:
         for known in earlier:
             if key and known.key == key and not known.has_failed:
                 outcome, has_failed = known.outcome, False
-        earlier.append(Effect(agent, kind, argument, key, outcome, has_failed, site in self.seen or site in self.given_up))
+        earlier.append(
+            Effect(agent, kind, argument, key, outcome, has_failed, site in self.seen or site in self.given_up)
+        )
         self.outcomes.append(outcome)
         self.lines.append(f"  effect {site} {kind}({argument}) {'fails' if has_failed else 'gives'} {outcome}")
         return earlier[-1], _STALLED_S if self.kinds[site] == "stalled" else rng.choice((0.0, 0.0, 0.001, 0.003, 0.02))

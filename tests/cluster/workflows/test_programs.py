@@ -163,7 +163,8 @@ def cancelled_in_one_thread(agent):
         while "listener" not in happened:
             time.sleep(0.01)
             happened.append("first")
-        note(f"execution {'later' if 'slept' in happened else 'first'}")
+        note("not cancelled")
+        happened.append(f"execution {'later' if 'slept' in happened else 'first'}")
     happened.append("slept")
     agent.sleep(0.5)
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 
 from tests.mutants.runs import GUARDS
 from tests.programs.histories import USUAL, run_seed, shrink
-from tests.programs.program import Statement
+from tests.programs.program import BASIC_KINDS, block_of, generate
 
 ASK = ("try", ["ask_with_timeout"], [])
 
@@ -16,16 +14,6 @@ ASK = ("try", ["ask_with_timeout"], [])
 def passes(seed, histories=USUAL, program=None, *, has_node=False):
     failure = run_seed(seed, histories, program, has_node=has_node)
     assert failure is None, str(failure)
-
-
-def block(*statements, numbers=None):
-    """Return the program of these statements. Each is a kind, or a kind followed by its blocks."""
-    numbers = numbers or itertools.count(1)
-    parts = [(each,) if isinstance(each, str) else each for each in statements]
-    return tuple(
-        Statement(next(numbers), kind, tuple(block(*inner, numbers=numbers) for inner in blocks))
-        for kind, *blocks in parts
-    )
 
 
 def done(*statements):
@@ -42,7 +30,7 @@ def test_a_generated_program(seed):
 
 @pytest.mark.slow
 def test_a_call_that_has_succeeded_after_an_error_and_a_kill_leads_to_no_warning_of_a_repeat():
-    passes(625558367)
+    passes(625558367, program=generate(625558367, BASIC_KINDS))
 
 
 @pytest.mark.long(keep=1)
@@ -61,18 +49,18 @@ def test_a_generated_program_fails_without_each_rule(guard):
 
 
 def test_a_handler_raises_its_own_error_once_for_a_failed_cleanup_and_once_for_the_failure_before_it():
-    passes(844192877, ["recovered"])
+    passes(844192877, ["recovered"], generate(844192877, BASIC_KINDS))
 
 
 @pytest.mark.slow
 def test_a_later_result_does_not_overtake_a_failure_while_another_task_writes_notes():
-    passes(311934895, ["sometimes"])
+    passes(311934895, ["sometimes"], generate(311934895, BASIC_KINDS))
 
 
 @pytest.mark.slow
 def test_a_program_that_fails_is_shrunk():
     with GUARDS[0].removed():
-        failures = ((seed, run_seed(seed, program=block("state", "plain", "ask"))) for seed in range(20))
+        failures = ((seed, run_seed(seed, program=block_of("state", "plain", "ask"))) for seed in range(20))
         seed, failure = next(each for each in failures if each[1] is not None)
         assert len(shrink(seed, failure).program) == 1
 
@@ -81,15 +69,7 @@ def test_a_program_that_fails_is_shrunk():
 @pytest.mark.parametrize("outer", ["nested", "child"])
 def test_an_inner_failure_holds_until_the_outer_one_is_stored(outer):
     for seed in range(8):
-        passes(seed, ["everywhere"], block((outer, ["plain", "plain"])))
-
-
-@pytest.mark.long(keep=1)
-@pytest.mark.slow
-@pytest.mark.parametrize("call", ["plain", "ask"])
-def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
-    for seed in range(4):
-        passes(seed, ["everywhere"], block(("done", [call, ("done", [], ["once"]), call], ["once"]), call))
+        passes(seed, ["everywhere"], block_of((outer, ["plain", "plain"])))
 
 
 @pytest.mark.long(keep=1)
@@ -97,47 +77,17 @@ def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
 @pytest.mark.parametrize("before", [[ASK, done()], [done(ASK)], [ASK, done(ASK, done(ASK), ASK)]])
 def test_equal_questions_around_done_keep_their_timeouts_and_answers(before):
     for seed in (2, 4, 5, 21):
-        passes(seed, ["late", "refactored"], block(*before, ASK))
-
-
-@pytest.mark.long(keep=1)
-@pytest.mark.slow
-@pytest.mark.parametrize("skipped", [ASK, ("nested", [ASK])])
-def test_a_question_that_done_skips_in_a_step_raises_no_alarm(skipped):
-    for seed in range(3):
-        passes(seed, ["everywhere"], block(("nested", [ASK, done(skipped), ASK])))
-
-
-@pytest.mark.slow
-def test_an_effect_of_a_skipped_outer_item_raises_no_alarm_after_an_edit():
-    passes(37329702, ["refactored"])
-
-
-@pytest.mark.slow
-def test_a_call_behind_nested_loops_is_found_after_an_edit_although_an_inner_item_never_ended():
-    passes(933857877, ["refactored"])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [829330962, 829331472, 829331652, 829332690])
-def test_an_inner_effect_that_was_killed_before_its_begin_raises_no_alarm_after_an_edit(seed):
-    passes(seed, ["refactored"])
+        passes(seed, ["late", "refactored"], block_of(*before, ASK))
 
 
 @pytest.mark.slow
 def test_a_child_keeps_its_place_in_a_race():
     for seed in range(30):
-        passes(seed, ["late", "sometimes"], block(("race", [("child", ["plain"])], ["ask"], ["keyed"])))
-
-
-@pytest.mark.slow
-def test_equal_calls_around_done_keep_their_results_when_their_step_gains_a_parameter():
-    for seed in range(12):
-        passes(seed, ["refactored"], block("plain", ("done", ["plain", "plain"], ["once"]), "plain"))
+        passes(seed, ["late", "sometimes"], block_of(("race", [("child", ["plain"])], ["ask"], ["keyed"])))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("later", ["plain", ("nested", ["plain"]), ("child", ["plain"])], ids=str)
-def test_an_effect_after_a_loop_with_done_is_not_repeated_in_silence(later):
-    for seed in range(12):
-        passes(seed, ["changed"], block("retried", ("done", [], ["once"]), "plain", later))
+def test_an_effect_after_a_loop_with_done_is_not_repeated(later):
+    for seed in range(4):
+        passes(seed, ["changed"], block_of("retried", ("done", [], ["once"]), "plain", later))

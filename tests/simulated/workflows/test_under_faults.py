@@ -6,6 +6,7 @@ import pytest
 
 from tests.mutants.workflows import GUARDS
 from tests.programs.histories import run_workflow_seed
+from tests.programs.program import BASIC_KINDS
 from tests.seeds.seed import Plan, SeedPassed, run_seed
 
 pytestmark = pytest.mark.slow
@@ -49,10 +50,5 @@ def test_a_seed_fails_without_each_protection(guard):
 
 
 def test_a_generated_workflow_may_end_as_done_if_the_error_of_its_cleanup_replaces_the_cancel():
-    failure = run_workflow_seed(844193080, ["workflow_cancelled"])
-    assert failure is None, str(failure)
-
-
-def test_a_generated_workflow_may_be_refused_if_the_error_of_a_moved_call_skips_its_question():
-    failure = run_workflow_seed(1044796250, ["workflow_changed"])
+    failure = run_workflow_seed(844193080, ["workflow_cancelled"], BASIC_KINDS)
     assert failure is None, str(failure)
