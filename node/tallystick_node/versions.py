@@ -20,6 +20,12 @@ class Since(enum.IntEnum):
     """No node applies a late edit of a context by position, whichever client has sent it."""
     STATE_FORMAT_7 = 9
     """Copies of the state database, for other nodes and for backups, can have format 7."""
+    NOTES_ARE_NO_PROGRESS = 9
+    """The notes of a run don't reset its count of lost workers."""
+    JOURNALED_RUNS = 9
+    """A worker of 0.4.0 gets no run that a later worker has claimed."""
+    KEPT_BEGINS = 9
+    """Retention keeps the mutations that have begun the steps of runs."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

@@ -197,7 +197,9 @@ def run(info: RunInfo) -> Record:
 
 def divergence(found: Divergence | None) -> Record | None:
     """Convert the reason for a hold."""
-    return found and {**fields(found), "arguments": list(found.arguments), "fingerprint": found.fingerprint}
+    if found is None:
+        return None
+    return {**fields(found), "arguments": list(found.arguments), "fingerprint": found.fingerprint}
 
 
 def whole_run(info: RunInfo) -> Record:

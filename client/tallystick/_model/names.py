@@ -23,6 +23,9 @@ MAIN: Final = "main"
 PAUSES: Final = "tallystick.pauses/"
 """Prefix of the names whose leases ask for pauses and grant them."""
 
+JOURNAL_CLAIM: Final = "journal/"
+"""The start of the key of a worker's claim. A run keeps the newest key, which so says by which rule it is replayed."""
+
 QUESTIONS: Final = "tallystick.questions/"
 """Prefix of the agents that hold questions to people. They are in no listing and no team."""
 

@@ -14,6 +14,9 @@ ERROR: Final = f"{BOOKKEEPING}error"
 ERROR_CHARS: Final = 1000
 """Maximum length of that result, which is the type and the text of the error."""
 
+_OTHERS_STEP: Final = f"{BOOKKEEPING}agent.step"
+"""The label under which a run stores the result of another agent's `Agent.step`. It is a call of the code."""
+
 _NAME: Final = re.compile(
     r"run::(?P<identity>[^:]+):(?P<number>[0-9]{8})(?:\.ended|:(?P<label>[^:]+):[^:]+:[0-9]+)",
 )
@@ -54,6 +57,11 @@ def is_bookkeeping(name: str) -> bool:
     """Return whether a step only stores what a run must remember."""
     parts = run_step_of(name)
     return parts is not None and parts.label.startswith(BOOKKEEPING)
+
+
+def is_note(name: str) -> bool:
+    """Return whether a step is bookkeeping that stands for no call of a run's code."""
+    return f":{BOOKKEEPING}" in name and is_bookkeeping(name) and f":{_OTHERS_STEP}:" not in name
 
 
 def is_error(name: str) -> bool:

@@ -458,7 +458,15 @@ def _found_in(identity: str, steps: Sequence[lease_pb2.RunStep]) -> _Found:
     return _Found(
         name,
         [
-            EarlierStep(each.name, each.is_completed, each.begun_seq, each.ended_seq, each.begun_unix_ms, each.attempt)
+            EarlierStep(
+                each.name,
+                each.is_completed,
+                each.begun_seq,
+                each.ended_seq,
+                each.begun_unix_ms,
+                each.attempt,
+                cause=each.cause if each.HasField("cause") else None,
+            )
             for each in calls
         ],
         {step.name: step.result for step in calls if step.result},

@@ -29,7 +29,7 @@ from tallystick.runs.previews import preview_of
 from tallystick.runs.recorded_arguments import CallArguments
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.step_values import StepError, StepStatus
-from tallystick.runs.steps import PAGE, LogHasMovedError, StepExtras, StepRequests, name_before
+from tallystick.runs.steps import PAGE, PREFIX_PAGE, LogHasMovedError, StepExtras, StepRequests, name_before
 from tallystick.v1 import step_pb2
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class StoredStep:
 class EarlierStep:
     """A step that an earlier execution of a run has begun. Its `epoch` is higher for each later execution.
 
-    Its `cause` is None unless the node has kept it with the step.
+    Its `cause` is None if the node is of 0.4.0, or if such a node has compacted its begin away.
     """
 
     name: str
@@ -332,16 +332,22 @@ class AgentLog:
 
     async def earlier(self, run: str) -> list[EarlierStep]:
         """Return the steps that a run has begun."""
-        found: list[EarlierStep] = []
-        try:
-            async for step in self._steps.list(prefix=f"{run}:", consistency=Consistency.SESSION):
-                is_completed = step.status is StepStatus.COMPLETED
-                times = step.begun_seq, step.ended_seq, step.begun_unix_ms
-                found.append(EarlierStep(step.name, is_completed, *times, step.attempt, step.epoch))
-        except NotFound as error:
-            if error.reason is not Reason.AGENT_NOT_FOUND:
-                raise
-        return found
+        found, prefix = list[EarlierStep](), f"{run}:"
+        request = step_pb2.ListStepsRequest(after=name_before(prefix), limit=PREFIX_PAGE, with_causes=True)
+        while True:
+            page = await self._list(request)
+            for step in page.steps:
+                if not step.name.startswith(prefix):
+                    return found
+                is_completed = step.status == step_pb2.STEP_STATUS_COMPLETED
+                times, cause = (
+                    (step.begun_seq, step.ended_seq, step.begun_unix_ms),
+                    step.cause if step.HasField("cause") else None,
+                )
+                found.append(EarlierStep(step.name, is_completed, *times, step.attempt, step.epoch, cause))
+            if not (page.more and page.steps):
+                return found
+            request.after = page.steps[-1].name
 
     async def causes(self, seqs: Sequence[int]) -> dict[int, str]:
         """Return the causes of the entries at these ascending seqs, but for those that retention has removed."""

@@ -280,6 +280,7 @@ class RunStep(_message.Message):
     BEGUN_UNIX_MS_FIELD_NUMBER: _builtins.int
     ENDED_SEQ_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     is_completed: _builtins.bool
     attempt: _builtins.int
@@ -288,6 +289,7 @@ class RunStep(_message.Message):
     ended_seq: _builtins.int
     result: _builtins.bytes
     """JSON text, if the step is completed and has no refused change"""
+    cause: _builtins.str
     def __init__(
         self,
         *,
@@ -298,12 +300,15 @@ class RunStep(_message.Message):
         begun_unix_ms: _builtins.int = ...,
         ended_seq: _builtins.int = ...,
         result: _builtins.bytes = ...,
+        cause: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "cause", b"cause"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "ended_seq", b"ended_seq", "is_completed", b"is_completed", "name", b"name", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "cause", b"cause", "ended_seq", b"ended_seq", "is_completed", b"is_completed", "name", b"name", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cause: _TypeAlias = _typing.Literal["cause"]  # noqa: Y015
+    _WhichOneofArgType__cause: _TypeAlias = _typing.Literal["_cause", b"_cause"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cause) -> _WhichOneofReturnType__cause | None: ...
 
 Global___RunStep: _TypeAlias = RunStep  # noqa: Y015
 

@@ -90,6 +90,7 @@ class StepInfo(_message.Message):
     REFUSED_CHANGE_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
     INPUT_DIGEST_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     status: Global___StepStatus.ValueType
     attempt: _builtins.int
@@ -113,6 +114,8 @@ class StepInfo(_message.Message):
     """if ended: its arguments in short, if the client sent them; empty unless requested"""
     input_digest: _builtins.bytes
     """only with `lasting`, and empty if retention has removed its begin"""
+    cause: _builtins.str
+    """only with `with_causes`: that of its begin, which retention keeps for a run's step"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
         """revision of its newest mutation"""
@@ -140,12 +143,15 @@ class StepInfo(_message.Message):
         refused_change: _builtins.bytes = ...,
         preview: _builtins.str = ...,
         input_digest: _builtins.bytes = ...,
+        cause: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "revision", b"revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "cause", b"cause", "error", b"error", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "input_digest", b"input_digest", "name", b"name", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "cause", b"cause", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "input_digest", b"input_digest", "name", b"name", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cause: _TypeAlias = _typing.Literal["cause"]  # noqa: Y015
+    _WhichOneofArgType__cause: _TypeAlias = _typing.Literal["_cause", b"_cause"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cause) -> _WhichOneofReturnType__cause | None: ...
 
 Global___StepInfo: _TypeAlias = StepInfo  # noqa: Y015
 
@@ -483,6 +489,7 @@ class ListStepsRequest(_message.Message):
     AS_LISTS_FIELD_NUMBER: _builtins.int
     LASTING_FIELD_NUMBER: _builtins.int
     FIRST_WITH_FIELD_NUMBER: _builtins.int
+    WITH_CAUSES_FIELD_NUMBER: _builtins.int
     after: _builtins.str
     """last step name of the previous page; steps are sorted by name"""
     limit: _builtins.int
@@ -493,6 +500,8 @@ class ListStepsRequest(_message.Message):
     """Return only completed steps, with only name, status, attempt and result. For resuming an agent."""
     as_lists: _builtins.bool
     """With `results_only`: return `names` and `results` instead of `steps`, which is faster."""
+    with_causes: _builtins.bool
+    """include causes; not with `with_results`, `results_only` or the previous two"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -517,10 +526,11 @@ class ListStepsRequest(_message.Message):
         as_lists: _builtins.bool = ...,
         lasting: Global___LastingSteps | None = ...,
         first_with: _abc.Iterable[_builtins.str] | None = ...,
+        with_causes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "lasting", b"lasting", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent", b"agent", "as_lists", b"as_lists", "first_with", b"first_with", "lasting", b"lasting", "limit", b"limit", "options", b"options", "results_only", b"results_only", "with_results", b"with_results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent", b"agent", "as_lists", b"as_lists", "first_with", b"first_with", "lasting", b"lasting", "limit", b"limit", "options", b"options", "results_only", b"results_only", "with_causes", b"with_causes", "with_results", b"with_results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

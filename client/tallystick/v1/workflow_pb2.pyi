@@ -1145,6 +1145,7 @@ class Work(_message.Message):
     AGENT_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
+    HAS_JOURNAL_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -1153,6 +1154,10 @@ class Work(_message.Message):
     """unique to the worker; the holder of its leases"""
     run: _builtins.int
     """the number of the only run to execute, or 0"""
+    has_journal: _builtins.bool
+    """The worker replays runs by the journal's rule, and its claims begin with `journal/`. A worker without this gets no
+    run that such a claim has taken, since it could repeat that run's steps.
+    """
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1164,10 +1169,11 @@ class Work(_message.Message):
         agent: _builtins.str = ...,
         holder: _builtins.str = ...,
         run: _builtins.int = ...,
+        has_journal: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "holder", b"holder", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "has_journal", b"has_journal", "holder", b"holder", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

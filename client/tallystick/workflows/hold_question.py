@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any, Final, cast
 
 from tallystick._model.divergence import Divergence, error_metadata
@@ -30,7 +30,7 @@ class HoldQuestion:
         if (facts := self._schema.get(DIVERGENCE)) is None:
             return Divergence("earlier_release", str(self._question.value))
         known = {each.name: facts[each.name] for each in fields(Divergence)}
-        return Divergence(**known | {"arguments": tuple(facts["arguments"])})
+        return replace(Divergence(**known), arguments=tuple(facts["arguments"]))
 
     @property
     def commands(self) -> tuple[str, ...]:

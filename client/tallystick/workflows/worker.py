@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from tallystick._inspection import assumptions
 from tallystick._model.json import JSON, check_text
+from tallystick._model.names import JOURNAL_CLAIM
 from tallystick._model.question_names import is_hold
 from tallystick._rpc.retry import wait_s
 from tallystick._util.long_lived import LongLivedTasks
@@ -96,7 +97,12 @@ class Worker:
         self._concurrency, self._ttl_s, self._grace_s, self._blocking = concurrency, ttl_s, grace_s, blocking
         holder = holder_name(store.actor or "worker", self._calls.runtime)
         self._work = workflow_pb2.Work(
-            namespace=store.namespace, workflows=self._workflows, prefix=prefix, agent=agent, holder=holder
+            namespace=store.namespace,
+            workflows=self._workflows,
+            prefix=prefix,
+            agent=agent,
+            holder=holder,
+            has_journal=True,
         )
         self._executions: dict[asyncio.Task[None], Execution] = {}
         self._cancelled: frozenset[int] = frozenset()
@@ -288,7 +294,7 @@ class Worker:
             work=self._work,
             max_recoveries=[each.max_recoveries for each in self._workflows.values()],
             budgets=self._budgets,
-            claim=self._calls.runtime.new_key(),
+            claim=JOURNAL_CLAIM + self._calls.runtime.new_key(),
             ttl_ms=round(self._ttl_s * 1000),
             limit=limit,
             actor=self._store.actor,

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from tallystick._model.names import JOURNAL_CLAIM
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import workflow_pb2 as pb
@@ -66,7 +67,10 @@ class FleetMethods(calls.StoreServicer):
         if unserved := [run for run in runs if 0 < (run.ready_unix_ms or run.behind_ready_unix_ms) <= latest]:
             workers = await self._known_workers(namespace)
             for run in unserved:
-                run.takers = _takers(workers, run.behind_workflow or run.workflow, run.agent)
+                stored = self._log.read_or_stop(partial(self._reads.workflows.run_numbered, run.number))
+                is_journaled = stored is not None and stored.claim.startswith(JOURNAL_CLAIM)
+                able = workers and [each for each in workers if each.work.has_journal or not is_journaled]
+                run.takers = _takers(able, run.behind_workflow or run.workflow, run.agent)
 
     async def _known_workers(self, namespace: str) -> Sequence[pb.WorkerInfo] | None:
         with suppress(Unavailable):

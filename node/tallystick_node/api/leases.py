@@ -58,7 +58,7 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
         pause = self._reads.leases.lease(Target(target.namespace, pause_request(target.agent, target.branch)))
         has_lasting = self._reads.steps.has_lasting(target)
         return lease_pb2.RunStart(
-            steps=[] if page.more else [_run_step(record, end) for record, end in page.items],
+            steps=[] if page.more else [_run_step(*each, self._reads.steps.cause(each.record)) for each in page.items],
             has_all_steps=not page.more,
             has_no_lasting_steps=not has_lasting,
             may_have_lasting_steps=has_lasting and not self._reads.steps.ends_run(target),
@@ -127,7 +127,7 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
         return lease_pb2.ListLeasesResponse(header=self._headers.make(), leases=listed, more=page.more)
 
 
-def _run_step(record: StepRecord, end: MutationEvent | None) -> lease_pb2.RunStep:
+def _run_step(record: StepRecord, end: MutationEvent | None, cause: str | None) -> lease_pb2.RunStep:
     return lease_pb2.RunStep(
         name=record.name,
         is_completed=record.status.is_completed,
@@ -136,6 +136,7 @@ def _run_step(record: StepRecord, end: MutationEvent | None) -> lease_pb2.RunSte
         begun_unix_ms=record.begun_unix_ms,
         ended_seq=record.ended_seq,
         result=result_of(end.raw, record) if end is not None and record.status is StepStatus.COMPLETED else b"",
+        cause=cause,
     )
 
 

@@ -38,6 +38,7 @@ from tallystick_node.services.retention.log_reader import PART_MUTATIONS, LogRea
 from tallystick_node.services.retention.plan import is_bounded
 from tallystick_node.services.retention.task import DECIDE_TIMEOUT_S, LogRetained, RetentionTask
 from tallystick_node.storage.state.queries import StateQueries
+from tallystick_node.versions import Since
 
 PLAN_SHARE: Final = 0.5
 """Part of the caller's time limit after which a page ends early."""
@@ -262,6 +263,7 @@ class RetentionServicer(calls.StoreServicer, retention_pb2_grpc.RetentionService
             removes_ended_runs=True,
             is_complete=True,  # also removes what only retries need
             archive=archive,
+            keeps_begins=self._log.version >= Since.KEPT_BEGINS,
         )
         return await self._log.submit(command, timeout_s, CompactResult), archived_to
 

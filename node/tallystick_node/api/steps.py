@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tallystick._model.step_names import is_note
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2, step_pb2, step_pb2_grpc
 from tallystick_node.api import calls, messages
@@ -48,6 +49,7 @@ from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import StateQueries
+from tallystick_node.versions import Since
 
 type _EndCommand = EndStep
 """Within the servicer, `EndStep` is the name of a method."""
@@ -127,6 +129,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             mutation=mutation,
             epoch=request.epoch,
             actor=calls.actor(context, request.actor),
+            is_note=is_note(name) and self._log.version >= Since.NOTES_ARE_NO_PROGRESS,
         )
         if request.begins or request.releases_lease:
             done = await self._end_in_batch(request, command, calls.timeout_s(context))
@@ -238,6 +241,11 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         else:
             page = self._log.read_or_stop(lambda: steps.steps(target, after, items, with_ends=request.with_results))
             listed, more = [self._step(target, record, end) for record, end in page.items], page.more
+            if request.with_causes and not request.with_results:
+                causes = self._log.read_or_stop(lambda: [steps.cause(each.record) for each in page.items])
+                for info, cause in zip(listed, causes, strict=True):
+                    if cause is not None:
+                        info.cause = cause
         return step_pb2.ListStepsResponse(header=self._headers.make(), steps=listed, more=more)
 
     @calls.unary
@@ -310,5 +318,6 @@ _info: Final = messages.fields(
         "refused_change",
         "preview",
         "input_digest",
+        "cause",
     ),
 )

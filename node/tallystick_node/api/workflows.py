@@ -35,6 +35,7 @@ from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChange
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.run_listings import RunFilter
+from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -271,11 +272,11 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             self._callers -= caller
 
     async def _watch_work(self, request: pb.WatchWorkRequest) -> AsyncGenerator[pb.WatchWorkResponse]:
-        work, holder = _work(request.work), request.work.holder
+        holder = request.work.holder
         sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
         clock, sent_s = asyncio.get_running_loop().time, 0.0
         while True:
-            now = self._log.unix_ms()
+            work, now = _work(request.work, self._log.version), self._log.unix_ms()
             until_unix_ms = now if self._log.knows_time else 0
             first = (
                 None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, until_unix_ms, now))
@@ -283,8 +284,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             has_work = first is not None and first[0] <= until_unix_ms
             news = pb.WatchWorkResponse(
                 has_work=has_work,
-                cancelled=[run.number for run in self._read(lambda: self._rows.cancelled_of(work, holder))],
-                holders=self._read(lambda: self._rows.holders(work.namespace, _HOLDERS))
+                cancelled=[run.number for run in self._read(partial(self._rows.cancelled_of, work, holder))],
+                holders=self._read(partial(self._rows.holders, work.namespace, _HOLDERS))
                 if request.wants_holders
                 else (),
                 is_paused=self._rows.is_paused,
@@ -306,7 +307,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
 
     @calls.unary
     async def ClaimRuns(self, request: pb.ClaimRunsRequest, context: Context) -> pb.ClaimRunsResponse:
-        work, holder, timeout_s = _work(request.work), request.work.holder, calls.timeout_s(context)
+        holder, timeout_s = request.work.holder, calls.timeout_s(context)
+        work = _work(request.work, self._log.version)
 
         def claim() -> runs.ClaimRuns:
             return runs.ClaimRuns(
@@ -328,10 +330,12 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 isolates=True,
                 budgets=tuple(request.budgets),
                 begun_first=True,
+                lacks_journal=work.lacks_journal,
             )
 
         claim().check()
         await self._log.catch_up(timeout_s)
+        work = _work(request.work, self._log.version)  # A node that was behind may only now know the version.
         if request.limit and not work.run and self._log.knows_time and not self._rows.is_paused:
             await self._fire_schedules(work, timeout_s)
         command = claim()
@@ -661,11 +665,12 @@ def _target(ref: common_pb2.AgentRef) -> Target:
     return target
 
 
-def _work(work: pb.Work) -> Work:
+def _work(work: pb.Work, version: int) -> Work:
     checks.check_name("namespace", work.namespace)
     checks.check_count("workflows", len(work.workflows), limits.WORKFLOWS)
     records.check_numbers(run=work.run)
-    return Work(work.namespace, list(work.workflows), work.prefix, work.agent, work.run)
+    lacks_journal = not work.has_journal and version >= Since.JOURNALED_RUNS
+    return Work(work.namespace, list(work.workflows), work.prefix, work.agent, work.run, lacks_journal)
 
 
 def _member[E: (runs.IfBusy, RunStatus, records.OutputKind)](kind: type[E], number: int) -> E:

@@ -4,7 +4,8 @@
   the rest can still be read and verified. The anchor only moves forward.
 - A compaction is proposed on the basis of a state that may be outdated. What blocks removal is therefore checked here,
   and the anchor moves only as far as that allows.
-- Retries are still answered, and completed steps keep their results, but for those of ended runs (`runs.py`).
+- Retries are still answered, and completed steps keep their results, but for those of ended runs (`runs.py`). The
+  steps of runs also keep their begins, whose causes have the records that a replay needs.
 - States at pinned checkpoints, team checkpoints, starts of branches and the newest merged points are retained
   separately. Merges start from the last two.
 - A compaction needs neither a lease nor an expected seq, since the end of the log does not change.
@@ -76,6 +77,7 @@ class CompactLog:
         removes_ended_runs: also remove the steps of runs that ended in them; since version 2 of the cluster.
         is_complete: also remove the newest mutation, and checkpoints that idempotency keys refer to; since version 3.
         archive: with `is_complete`, the archive that has the mutations; refused if the policy names another one.
+        keeps_begins: the steps of runs keep the mutations that began them; since version 9.
     """
 
     time_unix_ms: int
@@ -86,6 +88,7 @@ class CompactLog:
     removes_ended_runs: bool = False
     is_complete: bool = False
     archive: str = ""
+    keeps_begins: bool = False
 
     def check(self) -> None:
         checks.check_actor(self.actor)
@@ -333,12 +336,13 @@ class RetentionTables(Protocol):
         """Return the size of the log's own mutations up to a seq, and the position of the first one."""
         ...
 
-    def compact(self, log: LogRecord, anchor: Anchor) -> int:
+    def compact(self, log: LogRecord, anchor: Anchor, *, keeps_begins: bool) -> int:
         """Remove the log's own mutations up to the anchor, and return the number of removed checkpoints.
 
         Removed are also the checkpoints before the anchor, unless they are pinned, and the states there, unless `named`
         returns them. What remains: ends of steps, and what answers retries, that is checkpoints, and mutations without
-        their content. A log record that names a removed checkpoint gets the newest remaining one.
+        their content. A log record that names a removed checkpoint gets the newest remaining one. `keeps_begins` is as
+        in `CompactLog`.
         """
         ...
 
@@ -577,7 +581,7 @@ def _move_anchor(
         first_position=before.first_position if before is not None else first_position,
         compacted_position=position,
     )
-    checkpoints = retention.compact(log, anchor)
+    checkpoints = retention.compact(log, anchor, keeps_begins=command.keeps_begins)
     payloads.remove_references_before(
         tables, log.target, log.number, upto, retention.kept_seqs(log, upto), command.time_unix_ms
     )

@@ -70,6 +70,7 @@ class EndStep:
     Attributes:
         expected_seq, schemas, head: as in `Append`, if the mutation has operations.
         is_change_refused: the step is completed, and its change of the state can be made later.
+        is_note: the step only stores what a run must remember, so that run has got no further.
     """
 
     time_unix_ms: int
@@ -85,6 +86,7 @@ class EndStep:
     schemas: int = 0
     head: bytes | None = None
     is_change_refused: bool = False
+    is_note: bool = False
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -191,6 +193,7 @@ class StepResult:
         position: position of its newest event.
         is_granted: this request started the attempt, so the caller may run the side effect.
         end: the mutation with the result or the error; None before the attempt ended.
+        is_progress: this request has completed a step that is no note.
     """
 
     position: int
@@ -198,6 +201,7 @@ class StepResult:
     is_granted: bool
     end: MutationEvent | None = None
     replayed: bool = False
+    is_progress: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,7 +314,8 @@ def end_step(tables: Tables, command: EndStep) -> Applied:
         ended_unix_ms=event.time_unix_ms,
     )
     tables.steps.save(log.number, ended)
-    return Applied(StepResult(event.position, ended, is_granted=False, end=event), (event,))
+    is_progress = ended.status.is_completed and not command.is_note
+    return Applied(StepResult(event.position, ended, is_granted=False, end=event, is_progress=is_progress), (event,))
 
 
 def begin_turn(tables: Tables, command: BeginTurn) -> Applied:

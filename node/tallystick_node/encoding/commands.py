@@ -85,6 +85,7 @@ def encode_request(command: AgentCommand | StepCommand, key: str) -> bytes:
         body.actor, body.epoch = command.actor, command.epoch
         if isinstance(command, EndStep):
             _encode_validation(body, command)
+            body.is_note = command.is_note
         if isinstance(command, BeginStep):
             body.has_named_effect = command.has_named_effect
         body.idempotency.key, body.idempotency.fingerprint = known.key, known.fingerprint
@@ -203,6 +204,7 @@ def _fingerprint(message: log_pb2.Command) -> bytes:
     if isinstance(body, log_pb2.EndStep):
         body.ClearField("schemas")
         body.ClearField("head")
+        body.ClearField("is_note")  # a retry may come after the upgrade of the cluster
     if isinstance(body, log_pb2.BeginStep):
         body.ClearField("has_named_effect")  # a retry may come after the upgrade of the cluster
     return hash_message(message)

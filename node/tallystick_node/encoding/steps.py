@@ -76,6 +76,11 @@ def input_digest_of(raw: bytes) -> bytes:
     return bytes.fromhex(orjson.loads(_parse_mutation(raw).payload or b"{}").get("input_digest", ""))
 
 
+def cause_of(raw: bytes) -> str:
+    """Return the cause in a mutation."""
+    return _parse_mutation(raw).cause
+
+
 def is_end_of_run(raw: bytes) -> bool:
     """Return whether a mutation completes the step that ends a plain run."""
     message = _parse_mutation(raw)

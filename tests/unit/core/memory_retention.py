@@ -112,7 +112,7 @@ class MemoryRetention:
         own = [event for event in self._own_mutations(log) if first < event.seq <= seq]
         return sum(len(event.raw) for event in own), own[0].position
 
-    def compact(self, log: LogRecord, anchor: Anchor) -> int:
+    def compact(self, log: LogRecord, anchor: Anchor, *, keeps_begins: bool) -> int:
         self.anchors[log.number] = anchor
         self._tables.merges.forget(log.number, anchor.point.seq)
         keyed = {known.position for _, known in self._tables.keys.get(log.number, {}).values()}

@@ -848,6 +848,7 @@ class EndStep(_message.Message):
     SCHEMAS_FIELD_NUMBER: _builtins.int
     HEAD_FIELD_NUMBER: _builtins.int
     IS_CHANGE_REFUSED_FIELD_NUMBER: _builtins.int
+    IS_NOTE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     actor: _builtins.str
     name: _builtins.str
@@ -860,6 +861,8 @@ class EndStep(_message.Message):
     head: _builtins.bytes
     is_change_refused: _builtins.bool
     """the state change was refused; a later EndStep can apply it"""
+    is_note: _builtins.bool
+    """the step is a note of a run, and no progress; since version 9"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -879,10 +882,11 @@ class EndStep(_message.Message):
         schemas: _builtins.int = ...,
         head: _builtins.bytes | None = ...,
         is_change_refused: _builtins.bool = ...,
+        is_note: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "expected_seq", b"expected_seq", "head", b"head", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "attempt", b"attempt", "epoch", b"epoch", "expected_seq", b"expected_seq", "has_failed", b"has_failed", "head", b"head", "idempotency", b"idempotency", "is_change_refused", b"is_change_refused", "mutation", b"mutation", "name", b"name", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "attempt", b"attempt", "epoch", b"epoch", "expected_seq", b"expected_seq", "has_failed", b"has_failed", "head", b"head", "idempotency", b"idempotency", "is_change_refused", b"is_change_refused", "is_note", b"is_note", "mutation", b"mutation", "name", b"name", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
@@ -1688,6 +1692,7 @@ class CompactLog(_message.Message):
     REMOVES_ENDED_RUNS_FIELD_NUMBER: _builtins.int
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
     ARCHIVE_FIELD_NUMBER: _builtins.int
+    KEEPS_BEGINS_FIELD_NUMBER: _builtins.int
     below_seq: _builtins.int
     hash: _builtins.bytes
     """hash of the mutation before `below_seq`; protects a re-created log of the same name"""
@@ -1698,6 +1703,8 @@ class CompactLog(_message.Message):
     """Also remove the newest mutation, and checkpoints that idempotency keys refer to. Needs version 3."""
     archive: _builtins.str
     """with `is_complete`: the archive that has the mutations; refused if the policy names another"""
+    keeps_begins: _builtins.bool
+    """the steps of runs keep the mutations that began them; since version 9"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -1710,10 +1717,11 @@ class CompactLog(_message.Message):
         removes_ended_runs: _builtins.bool = ...,
         is_complete: _builtins.bool = ...,
         archive: _builtins.str = ...,
+        keeps_begins: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "archive", b"archive", "below_seq", b"below_seq", "hash", b"hash", "is_complete", b"is_complete", "removes_ended_runs", b"removes_ended_runs", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "archive", b"archive", "below_seq", b"below_seq", "hash", b"hash", "is_complete", b"is_complete", "keeps_begins", b"keeps_begins", "removes_ended_runs", b"removes_ended_runs", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2165,6 +2173,7 @@ class ClaimRuns(_message.Message):
     ISOLATES_FIELD_NUMBER: _builtins.int
     BUDGETS_FIELD_NUMBER: _builtins.int
     BEGUN_FIRST_FIELD_NUMBER: _builtins.int
+    LACKS_JOURNAL_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -2179,6 +2188,8 @@ class ClaimRuns(_message.Message):
     run: _builtins.int
     isolates: _builtins.bool
     begun_first: _builtins.bool
+    lacks_journal: _builtins.bool
+    """since version 9"""
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2205,10 +2216,11 @@ class ClaimRuns(_message.Message):
         isolates: _builtins.bool = ...,
         budgets: _abc.Iterable[_builtins.bytes] | None = ...,
         begun_first: _builtins.bool = ...,
+        lacks_journal: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "begun_first", b"begun_first", "budgets", b"budgets", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "begun_first", b"begun_first", "budgets", b"budgets", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "lacks_journal", b"lacks_journal", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

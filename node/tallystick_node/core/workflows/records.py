@@ -65,7 +65,7 @@ class RunRecord(NamedTuple):
         holder, claim, epoch: the worker that claimed it last, the key of that request, and the epoch of its lease.
         claims: how often it was claimed.
         recoveries: how often its lease has ended while it was running.
-        fruitless: how many of those have come since it last completed a step.
+        fruitless: how many of those have come since it last completed a step that is no note.
         first_seq: where the agent's log ended at the first claim, or an older state that the run has read.
         read_seq: for a failed run, the oldest state that it has read, plus 1; 0 if it has read none.
         last_seq: where the agent's log ended when the run ended.
@@ -286,7 +286,8 @@ class WorkflowEvent(NamedTuple):
 class Work(NamedTuple):
     """Selects what a worker executes: these workflows, of the agent with a name, or else of those with a prefix.
 
-    `run` is the number of the only run that a caller of `Agent.run` executes, or 0.
+    `run` is the number of the only run that a caller of `Agent.run` executes, or 0. `lacks_journal`: the worker is
+    of 0.4.0 or before, and could repeat the steps of a run that a later one has claimed, so it gets no such run.
     """
 
     namespace: str
@@ -294,6 +295,7 @@ class Work(NamedTuple):
     prefix: str
     agent: str
     run: int = 0
+    lacks_journal: bool = False
 
     def covers(self, run: RunRecord) -> bool:
         """Return whether the run belongs to one of these agents, for which the worker's rights were checked."""

@@ -126,7 +126,8 @@ class ClaimRuns:
     no timer fires and no time limit begins. `is_repeated`: an earlier attempt may still be on its way. Nobody waits for
     its answer, so the runs that it claimed would be idle until their leases end, and would count a recovery.
     `max_delay_ms`: how long this command can have been on its way. It may get a run that became ready meanwhile, whose
-    time limit then counts from that moment. `run` is as in `Work`. `isolates`: the rules of `suspects.py` apply.
+    time limit then counts from that moment. `run` and `lacks_journal` are as in `Work`. `isolates`: the rules of
+    `suspects.py` apply.
     `budgets` is empty, or has the declared budget of each workflow. `begun_first`: new runs come after all others.
     """
 
@@ -148,6 +149,7 @@ class ClaimRuns:
     isolates: bool = False
     budgets: tuple[bytes, ...] = ()
     begun_first: bool = False
+    lacks_journal: bool = False
 
     @property
     def until_unix_ms(self) -> int:
@@ -400,7 +402,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
 
 def claim(tables: Tables, command: ClaimRuns) -> Applied:
     rows, now = tables.workflows, command.time_unix_ms
-    work = Work(command.namespace, command.workflows, command.prefix, command.agent, command.run)
+    work = Work(command.namespace, command.workflows, command.prefix, command.agent, command.run, command.lacks_journal)
     subject = ("claim", work.namespace, work.prefix, work.agent, command.holder)
     is_first = is_first_attempt(tables, command.claim, subject)
     if is_first and command.is_repeated:  # A receipt for each claim would soon push those of other requests out.
@@ -610,7 +612,7 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
         team = list(filter(None, map(rows.run_numbered, without_budget)))
         events += cancel_runs(tables, team, Cancel.BUDGET, now, is_forced=False, reach=Reach.ALL)
     step = applied.outcome
-    if events and isinstance(step, StepResult) and step.end is not None and step.record.status.is_completed:
+    if isinstance(step, StepResult) and step.is_progress and step.end is not None:
         note_progress(tables, step.end.target)
     if rows.permits.count or rows.permits.changed:
         permits.follow(tables, applied, now)

@@ -28,6 +28,7 @@ from tallystick_node.services.retention.archive.base import ArchiveError
 from tallystick_node.services.retention.archive.writer import ArchiveWriter
 from tallystick_node.services.retention.log_reader import PART_MUTATIONS, LogReader
 from tallystick_node.services.retention.plan import Plan, is_bounded
+from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
@@ -291,7 +292,15 @@ class RetentionTask:
 
     async def _compact(self, target: Target, last_seq: int, last_hash: bytes) -> CompactResult:
         """Remove mutations up to `last_seq`, or to the first in use. The hash proves that it is still the same log."""
-        command = CompactLog(self._log.unix_ms(), target, last_seq + 1, last_hash, self._actor, removes_ended_runs=True)
+        command = CompactLog(
+            self._log.unix_ms(),
+            target,
+            last_seq + 1,
+            last_hash,
+            self._actor,
+            removes_ended_runs=True,
+            keeps_begins=self._log.version >= Since.KEPT_BEGINS,
+        )
         return await self._log.submit(command, DECIDE_TIMEOUT_S, CompactResult)
 
     def _count(self, done: LogRetained) -> None:

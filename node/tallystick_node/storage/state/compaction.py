@@ -1,7 +1,7 @@
 """Remove the oldest mutations of a log, after its anchor and the retained states were stored.
 
-- Mutations needed to answer a retry or to resume an agent move to `remains`: complete if they ended a step, without
-  content if only an idempotency key refers to them. Rows of `remains` that are no longer needed are deleted.
+- Mutations needed to answer a retry or to resume an agent move to `remains`: complete if they ended a step or began
+  that of a run, without content if only an idempotency key refers to them. Rows that are no longer needed are deleted.
 - A checkpoint that a remembered idempotency key refers to stays, but if it is before the anchor, its state can be read
   only if it is pinned.
 """
@@ -25,6 +25,11 @@ _ENDS: Final = (
     "INSERT OR REPLACE INTO remains SELECT e.* FROM steps AS s JOIN events AS e ON e.position = s.ended_position"
     " WHERE s.log = ? AND s.ended_seq > 0 AND s.ended_seq <= ? AND e.kind = 1"
 )
+_OF_RUNS: Final = "s.log = ? AND s.name >= 'run::' AND s.name < 'run:;'"
+_BEGINS: Final = (
+    "INSERT OR REPLACE INTO remains SELECT e.* FROM steps AS s JOIN events AS e ON e.position = s.begun_position"  # noqa: S608
+    f" WHERE {_OF_RUNS} AND s.begun_seq <= ? AND e.kind = 1 AND e.log = s.log AND e.seq = s.begun_seq"
+)
 _KEYED: Final = (
     f"{MUTATION_SELECT} AND log = ? AND seq <= ?"  # noqa: S608
     " AND position IN (SELECT position FROM keys WHERE log = ?)"
@@ -34,6 +39,9 @@ _NEEDLESS: Final = (
     "DELETE FROM remains WHERE log = ? AND position NOT IN (SELECT position FROM keys WHERE log = ?)"
     " AND position NOT IN (SELECT ended_position FROM steps WHERE log = ?)"
 )
+_NEEDLESS_BUT_BEGINS: Final = (
+    f"{_NEEDLESS} AND position NOT IN (SELECT begun_position FROM steps AS s WHERE {_OF_RUNS})"  # noqa: S608
+)
 _CHECKPOINTS: Final = (
     "SELECT position, name FROM checkpoints WHERE log = ? AND seq < ?"
     " AND position NOT IN (SELECT checkpoint FROM pins WHERE log = ?)"
@@ -41,12 +49,14 @@ _CHECKPOINTS: Final = (
 )
 
 
-def compact(sql: SqliteConnection, log: LogRecord, anchor: Anchor) -> list[str]:
+def compact(sql: SqliteConnection, log: LogRecord, anchor: Anchor, *, keeps_begins: bool) -> list[str]:
     """Remove the history before the log's new anchor, and return the names of the removed checkpoints."""
     number, seq = log.number, anchor.point.seq
     sql.execute(_ENDS, (number, seq))
+    if keeps_begins:
+        sql.execute(_BEGINS, (number, seq))
     _keep_keyed(sql, log, seq)
-    sql.execute(_NEEDLESS, (number, number, number))
+    sql.execute(_NEEDLESS_BUT_BEGINS if keeps_begins else _NEEDLESS, (number,) * (3 + keeps_begins))
     sql.execute("DELETE FROM events WHERE kind = 1 AND log = ? AND seq <= ?", (number, seq))
     sql.execute("DELETE FROM snapshots WHERE log = ? AND seq < ?", (number, seq))
     forget_observations(sql, number, seq)

@@ -4,12 +4,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
+from tallystick._model.names import JOURNAL_CLAIM
 from tallystick_node.core.limits import RUN_RESERVED_MS
 from tallystick_node.core.workflows.records import Mark, RunRecord, Work
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, Timed
 from tallystick_node.storage.state.workflow_rows import WorkflowRows
+
+_IS_NOT_JOURNALED: Final = f"claim NOT GLOB '{JOURNAL_CLAIM}*'"
 
 
 class DueWork(WorkflowRows):
@@ -35,11 +39,7 @@ class DueWork(WorkflowRows):
         """
         queued, timed = self._runs_for(work, own_unix_ms)
         first = self._first_due(work, now_unix_ms, queued, timed)
-        if (
-            queued != QUEUED_RUNS
-            and not work.run
-            and (other := self._first_due(work, now_unix_ms, QUEUED_RUNS, TIMED_RUNS))
-        ):
+        if queued.value and not work.run and (other := self._first_due(work, now_unix_ms, QUEUED_RUNS, TIMED_RUNS)):
             again = max(other[0], own_unix_ms + RUN_RESERVED_MS // 10), other[1]  # It may be a reserved run.
             return min(first or again, again)
         return first
@@ -56,8 +56,12 @@ class DueWork(WorkflowRows):
         elif not work.agent and self._number(f"{reserved} AND namespace = ? LIMIT 1", work.namespace):
             which = f"(ready_unix_ms <= ?1 OR NOT EXISTS ({reserved} AND run = number))"
             value = now_unix_ms - RUN_RESERVED_MS
+        elif work.lacks_journal:
+            which, value = "1", 0
         else:
             return [QUEUED_RUNS, TIMED_RUNS]
+        if work.lacks_journal:
+            which += f" AND {_IS_NOT_JOURNALED}"
         return [each._replace(allowed=which, value=value) for each in (QUEUED_RUNS, TIMED_RUNS)]
 
     def _first_due(self, work: Work, now_unix_ms: int, queued: Timed, timed: Timed) -> tuple[int, int] | None:

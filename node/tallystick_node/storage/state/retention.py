@@ -110,8 +110,8 @@ RETENTION_TABLES: Final = (
 
 - `kept_states` has the states that are retained permanently: those of anchors, pinned checkpoints and team checkpoints.
   The states in `snapshots` only make reads faster.
-- `remains` has rows of `events` of removed mutations. They are complete if the mutation ended a step, and without
-  content if only an idempotency key refers to them. The same holds for deleted checkpoints.
+- `remains` has rows of `events` of removed mutations. They are complete if the mutation ended a step or began
+  that of a run, and without content if only an idempotency key refers to them. The same holds for deleted checkpoints.
 - `retention_events` lists the events of compactions, pins and deleted checkpoints by log.
 - `cut_points` has the mutations of team checkpoints by log; its `position` is that of the team checkpoint.
 - `compacted` has the global position of the newest removed mutation of each namespace.
@@ -227,13 +227,13 @@ class SqlRetentionTables:
             raise DatabaseDamagedError(self._sql.path, f"log {log.number} has no mutations up to {seq}")
         return int(row[0]), int(row[1])
 
-    def compact(self, log: LogRecord, anchor: Anchor) -> int:
+    def compact(self, log: LogRecord, anchor: Anchor, *, keeps_begins: bool) -> int:
         self._tables.flush()
         self.save_anchor(log, anchor)
         self.drop_states(log, anchor.point.seq)
         if anchor.point.seq == log.seq:
             self._tables.save_record(log)  # drops the cached position of the newest mutation, which is removed
-        gone = compact(self._sql, log, anchor)
+        gone = compact(self._sql, log, anchor, keeps_begins=keeps_begins)
         self.replace_newest_checkpoints(log, gone)
         return len(gone)
 

@@ -20,7 +20,7 @@ from tallystick_node.core.state_machine import Event
 from tallystick_node.core.steps import StepRecord, StepStatus, TurnRecord, step_not_found
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.errors import Malformed
-from tallystick_node.encoding.steps import completed_result, input_digest_of, is_end_of_run
+from tallystick_node.encoding.steps import cause_of, completed_result, input_digest_of, is_end_of_run
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, row_sum, step_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import Page, take_page
@@ -304,6 +304,13 @@ class StepQueries:
                 begin = find_event(self._sql, record.begun_position)
                 found.append((record, input_digest_of(begin.raw) if isinstance(begin, MutationEvent) else b""))
         return found
+
+    def cause(self, record: StepRecord) -> str | None:
+        """Return the cause of the mutation that began an attempt, or None if that has been removed."""
+        begin = find_event(self._sql, record.begun_position)
+        if isinstance(begin, MutationEvent) and begin.seq == record.begun_seq and begin.raw:
+            return cause_of(begin.raw)
+        return None
 
     def has_lasting(self, target: Target) -> bool:
         """Return whether a log has a step whose name belongs to no run."""
