@@ -66,7 +66,7 @@ class TestDroppedEffects(DroppedEffects):
         await graph_of(ToolNode([tool(function)])).ainvoke({"messages": [reply_calling(function)]})
 
 
-def test_a_schema_that_now_refuses_a_call_which_has_paid_holds_the_run():
+def test_a_schema_that_now_refuses_a_call_which_has_paid_gives_a_warning():
     async def body(agent):
         @tool
         async def pay(order: Annotated[int, Field(le=0 if world.bank else 9)]) -> str:
@@ -76,8 +76,8 @@ def test_a_schema_that_now_refuses_a_call_which_has_paid_holds_the_run():
 
         await run_graph(agent, graph_of(ToolNode([pay])), {"messages": [AIMessage("", tool_calls=[call_of(1)])]})
 
-    with held("missing_call"):
-        execute(body, retries=1)
+    execute(body, retries=1)
+    assert ["after it took its effect key" in each for each in PROGRAM["warnings"]] == [True]
 
 
 @pytest.mark.parametrize("is_skipped", [True, False])

@@ -31,9 +31,8 @@ from tests.integrations.tool_warnings import (
     KINDS_OF_SHOPS,
     Shop,
     adding,
-    check_hold_for_hidden_items,
+    check_hold_for_other_item,
     check_hold_for_shop,
-    check_warning_for_other_item,
 )
 from tests.simulated.workflows.harness import has_status, killed_afterwards, shown_output
 
@@ -472,7 +471,7 @@ def test_a_run_is_held_before_its_graph_continues_without_a_change_to_the_contex
     async def scenario(_cluster, client):
         async with client.worker(shop):
             await answer_next(client, run := await client.agent("ann").start(shop), answer=True)
-            assert "lack what a graph's task had changed" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "lost_change"
             await run.resolve("repeat")
             await run.result(timeout_s=60)
 
@@ -508,14 +507,8 @@ async def call_refund(agent, refund):
 
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
-def test_a_stored_turn_warns_if_its_tool_is_bound_to_another_item(kind):
-    check_warning_for_other_item(kind, call_refund)
-
-
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize("customers", [["ann", "bob", "cy"], ["ann", "ann"]])
-def test_a_run_is_held_if_only_the_tools_distinguish_its_turns(customers):
-    check_hold_for_hidden_items(call_refund, customers)
+def test_a_stored_turn_is_held_if_its_tool_is_bound_to_another_item(kind):
+    check_hold_for_other_item(kind, call_refund)
 
 
 def test_a_node_that_changes_a_captured_variable_gets_a_warning(caplog):
@@ -532,14 +525,14 @@ def test_a_node_that_changes_a_captured_variable_gets_a_warning(caplog):
     assert "variable trolley has changed during a graph's task" in caplog.text
 
 
-def test_a_replay_fails_if_its_output_was_removed():
+def test_a_replay_is_held_if_its_output_was_removed():
     async def scenario(_cluster, client):
         async with client.worker(two_turns):
             run = await client.agent("ann").start(two_turns)
             await has_status(run, "waiting")
             await TallystickSaver(client).adelete_thread("ann")
-            with pytest.raises(tallystick.NotFound, match="has been removed"):
-                await run.result()
+            divergence = (await is_held(run)).divergence
+            assert (divergence.code, "NotFound" in divergence.message) == ("new_error", True)
 
     deploy(sequence(lambda: charge(9)))
     simulate(scenario)

@@ -7,6 +7,7 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from tallystick._model.digests import digest_of
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations._loops.failed_tools import warn_of_new_key
+from tallystick.integrations._loops.moved_keys import first_key_note
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.retries.failed_calls import check_next_attempt, cleanup_warnings
@@ -18,10 +19,14 @@ def record_tool_end(part: Part, error: BaseException | None) -> None:
     if part.parent and part.label.startswith("tool/"):
         if error is None:
             part.parent.failed_with_keys.pop(part.request, None)
-        elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp) and part.scope.has_used_key:
+        elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp) and _has_had_key(part):
             part.parent.failed_with_keys[part.request] = part.label
     for label in [*part.failed_with_keys.values()] if error is None else ():  # It has handled those errors.
         warn_of_new_key(part.scope, label.removeprefix("tool/"))
+
+
+def _has_had_key(tool: Part) -> bool:
+    return tool.scope.has_used_key or first_key_note(tool.scope, tool.scope.inside) is not None
 
 
 def check_interrupts(part: Part, error: BaseException | None) -> None:
