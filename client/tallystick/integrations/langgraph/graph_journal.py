@@ -28,7 +28,7 @@ from tallystick.runs.notes import BEGUN, OPENED
 from tallystick.runs.origin import Origin, arguments_text
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import Run
-from tallystick.runs.scope import Action, Scope, outside_runs
+from tallystick.runs.scope import Action, Caller, Scope, outside_runs
 
 INTERRUPT: Final = "interrupt"
 _INNER_GRAPH: Final = "subgraph"
@@ -206,7 +206,8 @@ class TaskJournal:
                 await self._journal.reach(scope)
             elif has_raised_interrupt and not self._answered.of(part.task):
                 name = call_name(self._run.name, INTERRUPT, digest := digest_of(scope.inside), 1)
-                with scope.in_call(call := Call(scope.caller(), INTERRUPT, digest, name)):
+                call = Call(Caller(scope, is_thread=False, handling=None), INTERRUPT, digest, name)
+                with scope.in_call(call):
                     await self._journal.turn(call)
 
     def end_blocking(self, part: Part, error: BaseException | None, *, has_raised_interrupt: bool) -> Invalid | None:

@@ -166,7 +166,8 @@ async def run_graph(
             deleted agent has left it.
         Invalid: The caller is no async workflow, the graph has breakpoints or another kind of checkpointer, the
             default thread is that of another agent, or a deploy has removed or moved the node at which the turn is.
-        NotFound: A replay needs the turn's last checkpoint, which has been removed.
+        NotFound: A replay needs the turn's last checkpoint, which has been removed. If the run had made further
+            calls, it is held instead.
         QuotaExceeded: A node, a tool or all models together have used their ten reports since the budget ran out.
     """
     scope, config = CURRENT.get(), config or {}
