@@ -395,8 +395,7 @@ def test_a_run_warns_if_a_task_in_a_subgraph_gets_the_result_for_another_input()
 
     async def settle(_state):
         await pay(invoices.pop())
-        if invoices:
-            await tallystick.current_run().agent.sleep(20)
+        await tallystick.current_run().agent.sleep(20)
 
     run(graph_of(settle))
     if is_at_least("langgraph", "1.3"):

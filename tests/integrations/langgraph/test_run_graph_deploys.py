@@ -13,7 +13,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
 
 import tallystick
-from tallystick.integrations.langgraph import run_graph
+from tallystick.integrations.langgraph import aonce, run_graph
 from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.graphs import thread
@@ -155,6 +155,7 @@ def in_tool_call(function):
         (lambda: charge(9), "new_call"),
         (lambda: tool(pay).ainvoke({}), "new_call"),
         (lambda: task(pay)(), "new_call"),
+        (lambda: aonce("pay", lambda: world.bank.update(once=9)), "new_call"),
         (lambda: path("pay").ainvoke({"log": []}), "new_call"),
     ],
 )
@@ -383,7 +384,7 @@ def test_a_node_may_be_added_between_undeclared_edges():
 
 def test_the_subgraph_of_a_tool_does_not_skip_its_waiting_node():
     def graph(name):
-        return ordering(lambda: path(name, "pay", renamed=review).ainvoke({"log": []}))
+        return in_tool(path(name, "pay", renamed=review))
 
     refused(graph("review"), graph("renamed"), "a subgraph of task/n0 .* no longer has")
     assert len(world.bank) == 1

@@ -142,28 +142,26 @@ def test_a_renamed_graph_holds_a_run(decision, monkeypatch):
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("thread_id", ["support", "screen"])
 def test_a_graph_that_is_inserted_before_a_stored_one_is_held_until_it_is_declared(thread_id):
-    async def review():
-        return interrupt("Go on?")
-
     @tallystick.workflow(name="inserted-graph")
-    async def inserting(agent):
-        if version == 1 or (version == 2 and await agent.patched("screen")):
+    async def inserting(agent, thread_id):
+        async def review():
+            return interrupt("Go on?")
+
+        if (version := world.begun["deploy"]) == 1 or (version == 2 and await agent.patched("screen")):
             await run_graph(agent, sequence(lambda: charge(1), name="screen"), {"log": []}, thread(thread_id))
         return await run_graph(agent, sequence(lambda: charge(9), review), {"log": []}, thread("support"))
 
     async def scenario(_cluster, client):
-        nonlocal version
         async with client.worker(inserting):
-            await has_status(run := await client.agent("ann").start(inserting), "waiting")
-            version = 1
+            await has_status(run := await client.agent("ann").start(inserting, thread_id), "waiting")
+            count("deploy")
             await answer_next(client, run, "yes")
             expected = "other_graph" if thread_id == "support" else "changed_arguments"
             assert (await is_held(run)).divergence.code == expected
-            version = 2
+            count("deploy")
             await run.retry()
             assert await run.result(timeout_s=60) == {"log": [1, "yes"]}
 
-    version = 0
     simulate(scenario)
     assert [*world.bank.values()] == [9]
 

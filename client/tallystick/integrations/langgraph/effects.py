@@ -29,6 +29,7 @@ from tallystick._util.must_await import must_await
 from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
 from tallystick.integrations.langgraph import reading, runs
 from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken, ToolCalls
+from tallystick.integrations.langgraph.graph_journal import ONCE_LABEL
 from tallystick.integrations.langgraph.history import History
 from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.nested_effects import locked, warn_if_repeated
@@ -181,8 +182,8 @@ def _task(thread: int | None, name: str, effect: Effect, args: tuple[object, ...
     for ns, checkpoint_id in sorted(configurable["checkpoint_map"].items(), key=lambda pair: len(pair[0])):
         if not ns or own.startswith(f"{ns}|"):
             by_id.setdefault(checkpoint_id, ns)
-    if (scope := CURRENT.get()) and scope.is_graph_part:
-        scope.report("once", ONCE + name, uses_key=False, handling=sys.exception())
+    if (scope := CURRENT.get()) and scope.before_call:  # It is that of a task or tool under `run_graph`.
+        scope.report(ONCE_LABEL, ONCE + name, uses_key=False, handling=sys.exception())
     parts = parts_of(saver)
     checkpoints = [(parts.names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]
     task_id, info = configurable["__pregel_task_id"], get_runtime().execution_info

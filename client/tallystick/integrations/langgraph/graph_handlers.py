@@ -52,15 +52,20 @@ class ErrorHandlers:
             self._run.loop.call_soon_threadsafe(self._note_effects, *self._nodes[node_id])
 
     def _note_effects(self, node: Part, turn: str) -> None:
-        labels = node.begun | ({node.label} if node.has_used_key else set())
-        if labels and not self._notes.get(BEGUN, key := _effects_key(node, turn)):
-            self._notes.add(BEGUN, key, {"step": node.graph_step, "labels": [*sorted(labels)]})
+        tools = (each.label for each in self._run.replay.stored.made_in([node.scope.inside]))
+        labels = {each for each in tools if each.startswith("tool/")} | ({node.label} if node.has_used_key else set())
+        if not self._notes.get(BEGUN, key := _effects_key(node, turn)):
+            self._notes.add(BEGUN, key, {"step": node.graph_step, "labels": [*sorted(labels)], "task": node.task})
 
-    def check_key(self, label: str, tasks: list[Part], turn: str) -> None:
+    def check_key(self, part: Part, tasks: list[Part], turn: str) -> None:
         """Warn if a part inside these tasks takes an effect key, and a handler has led back to one of them."""
         for task in tasks:
-            failed = self._notes.get(BEGUN, _effects_key(task, turn))
-            if failed and failed.value["step"] < task.graph_step and label in failed.value["labels"]:
+            if task is not part and not part.is_call and not self._notes.get(BEGUN, key := _inner_key(task.task, part)):
+                self._store(key, {})
+            if (failed := self._notes.get(BEGUN, _effects_key(task, turn))) is None:
+                continue
+            is_inner = self._notes.get(BEGUN, _inner_key(failed.value.get("task", ""), part)) is not None
+            if failed.value["step"] < task.graph_step and (is_inner or part.label in failed.value["labels"]):
                 self._run.warn(
                     f"{task.label} has failed after it began an effect, and runs again after its error_handler. Its "
                     "effects now get other keys, so check whether one has happened twice. To keep the keys, let the "
@@ -135,6 +140,11 @@ def _error_key(node_id: str) -> str:
 
 def _effects_key(node: Part, turn: str) -> str:
     return digest_of(["effects of handled node", turn, node.graph_ns, node.label])
+
+
+def _inner_key(task: str, inner: Part) -> str:
+    """That note says that a task of a subgraph, or a `@task`, has used a key."""
+    return digest_of(["inner key", task, inner.label])
 
 
 def _handler_key(task_id: str) -> str:

@@ -31,6 +31,7 @@ from tallystick.runs.run import Run
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
 
 INTERRUPT: Final = "interrupt"
+ONCE_LABEL: Final = "once"
 _INNER_GRAPH: Final = "subgraph"
 """The label of a subgraph and of a `@task`. Only their number is known when LangGraph skips them."""
 THREAD_WAITS_S: Final = 1.0
@@ -170,6 +171,11 @@ class TaskJournal:
                     return self._refusal(each, partial(self._turn, entry.call))
                 self._store(entry, each.request)
         scope = part.scope
+        if action.label == ONCE_LABEL and digest_of(action.name) not in self._journal.decisions.drop:
+            name = call_name(self._run.name, ONCE_LABEL, digest_of([scope.inside, action.name]), 1)
+            if self._is_early((entry := self._entry(part, ONCE_LABEL, name, is_certain=True)).call):
+                return self._refusal(part, partial(self._turn, entry.call))
+            self._store(entry, "")
         if action.name != scope.inside or began_with_own_key(scope, scope.inside) or self._is_in_old_history(scope):
             return None
         if refusal := check_own_key(scope, part.label):
@@ -246,14 +252,14 @@ class TaskJournal:
         )
 
 
-def refuse_cleanup(part: Part, call: Call) -> None:
+def refuse_cleanup(part: Part, label: str, handling: BaseException | None) -> None:
     """Raise an interrupt again in a call that handles it. A stored cleanup wouldn't run again after the answer."""
-    if isinstance(call.caller.handling, GraphInterrupt):
+    if isinstance(handling, GraphInterrupt):
         warn_once(
-            f"{part.label} calls {call.label} while an interrupt suspends it, so that call isn't made now. A "
+            f"{part.label} calls {label} while an interrupt suspends it, so that call isn't made now. A "
             "`finally` block runs again after the answer. To announce the question, make the call before it"
         )
-        raise call.caller.handling
+        raise handling
 
 
 def scope_of_interrupt(part: Part, error: GraphInterrupt) -> str:

@@ -52,7 +52,6 @@ class Part:
         has_called_tool: it is a task that has called a tool.
         entry: its own place in its caller's history, or that of its subgraph.
         started: the entries of its subgraphs, by LangChain's ids for their runs, and of its `@task` calls.
-        begun: the labels of the tools, and of the tasks with keys, that have begun in a task at any depth.
         counted_starts: grows with each subgraph and `@task` of a task, and with each tool that one of its tools calls.
         error_key: the key of the note for its error, if it is a `@task`, or a tool outside steps.
         has_failed_before, is_skipped: this attempt has a stored error; it gets that error instead of running.
@@ -120,7 +119,6 @@ class Part:
     has_called_tool: bool = False
     entry: Entry | None = None
     started: dict[object, Entry] = field(default_factory=dict)
-    begun: set[str] = field(default_factory=set)
     timer: asyncio.TimerHandle | None = None
     inner: list[UUID] = field(default_factory=list)
 

@@ -258,6 +258,7 @@ class GraphTasks(BaseCallbackHandler):
 
     def _check_call(self, part: Part, action: Action) -> None:
         """Stop a part before it acts out of turn, or repeats an effect with another key."""
+        refuse_cleanup(part, action.label, action.handling)
         task = self._parts.get(part.ns, part)
         if self._is_beside_subgraph(part, action):
             self._journal.leave_out(action.name)
@@ -270,11 +271,9 @@ class GraphTasks(BaseCallbackHandler):
             self._reruns.check_tool(part.label, action, task.graph_ns + part.arguments, task.graph_step)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key, is_own = True, action.name == part.scope.inside
-            self._handlers.check_key(part.label, [task, *(callers := self._tasks_around(task))], self._turn)
+            self._handlers.check_key(part, [task, *(callers := self._tasks_around(task))], self._turn)
             if callers and not task.is_function:
                 self._order.check_key(callers[0], task.graph_ns, part.label)
-            for each in () if part.is_call else callers:
-                each.begun.add(part.label)
             if is_own and self._journal.has_other_arguments(part):
                 self._run.warn(_OTHER_ARGUMENTS.format(part.label))
             task.refusal = check_first_key(part.scope, part.label, is_own=is_own)
@@ -417,8 +416,6 @@ class GraphTasks(BaseCallbackHandler):
         check_tool_input(self._run, label, input_str)
         self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:
-            for each in (task, *self._tasks_around(task)):
-                each.begun.add(label)
             self._store_before_start(run_id, self._journal.wait_before(part), THREAD_WAITS_S)
 
     def _store_before_start(self, run_id: UUID, wait: Wait | None, thread_waits_s: float | None) -> None:
@@ -718,7 +715,8 @@ class GraphTasks(BaseCallbackHandler):
             self._stop_cut_thread()
         if part.label != "model":
             self._check_call(parent, Action(parent.scope, part.label, part.scope.inside))
-        part.scope.on_call, part.scope.before_call = partial(self._check_call, part), partial(refuse_cleanup, part)
+        part.scope.on_call = partial(self._check_call, part)
+        part.scope.before_call = lambda call: refuse_cleanup(part, call.label, call.caller.handling)
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
         part.runner = self._runner()

@@ -54,7 +54,7 @@ from tallystick.integrations.langgraph.graph_checks import (
 from tallystick.integrations.langgraph.graph_continuing import Continuation
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_handlers import ErrorHandlers
-from tallystick.integrations.langgraph.graph_journal import INTERRUPT, AnsweredInterrupts
+from tallystick.integrations.langgraph.graph_journal import INTERRUPT, ONCE_LABEL, AnsweredInterrupts
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import (
@@ -203,7 +203,9 @@ async def run_graph(
         thread = TurnThread(scope, graph, settings.get("thread_id"), key, is_subagent=loop.is_subagent)
         thread.warn_if_shared()
         turn = _Turn(scope, loop, graph, saver, options, config, context, thread)
-        cast("LoopInput", loop.given).add({"conversation": thread.id, "config": outline(own)}, turn.code)
+        cast("LoopInput", loop.given).add(
+            {"conversation": thread.id, "config": outline(own)}, _code_of(graph, has_nodes=False)
+        )
         return await turn.run(input)
 
 
@@ -258,8 +260,7 @@ class _Turn:
         if graph.cache is None:
             self._graph.cache_policy = CachePolicy(key_func=check_task_call)
         self._continuation = Continuation(self._graph, self._saver, scope.run.replay.notes)
-        self.code: Final = _code_of(graph)
-        self._context_at_start, self._variables = snapshot(context, scope), ToolVariables(scope, self.code)
+        self._context_at_start, self._variables = snapshot(context, scope), ToolVariables(scope, _code_of(graph))
         self._stored_tasks: set[str] = set()
         self._tasks: GraphTasks | None = None
         self._next_turn: NextTurn | None = None
@@ -404,7 +405,9 @@ class _Turn:
     def _add_to_history(self, asked: _Asked, step: str) -> None:
         """An earlier release doesn't say where in its task an interrupt was, so the calls on the way there pass."""
         inside = asked.get("inside", asked["key"] if asked["is_in_step"] else asked["task"])
-        is_old = any(label.startswith(("tool/", "task/", "effect_key")) for label in asked.get("calls_before", ()))
+        is_old = any(
+            label.startswith(("tool/", "task/", "effect_key", ONCE_LABEL)) for label in asked.get("calls_before", ())
+        )
         self._answered.add(asked["key"], asked["task"], inside, step, is_old=is_old)
 
     def _note_answer(self, asked: _Asked, answer: object) -> None:
@@ -834,11 +837,19 @@ def _part_to_retry(error: Exception, tasks: GraphTasks) -> Part | None:
     return part
 
 
-def _code_of(graph: Any) -> list[object]:
-    """Return the tools and functions in a graph and its subgraphs, apart from the framework's own."""
+def _code_of(graph: Any, *, has_nodes: bool = True) -> list[object]:
+    """Return the tools and functions in a graph and its subgraphs, apart from the framework's own.
+
+    Args:
+        has_nodes: also return the functions of nodes. They may carry instructions, which don't identify a turn.
+    """
     graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
     nodes = [node.bound for each in graphs for node in getattr(each, "nodes", {}).values()]
     tools = [tool for each in nodes for tool in getattr(each, "tools_by_name", {}).values()]
-    found = [getattr(each, name, None) for each in (*nodes, *tools) for name in ("func", "afunc", "coroutine")]
+    found = [
+        getattr(each, name, None)
+        for each in (*(nodes if has_nodes else ()), *tools)
+        for name in ("func", "afunc", "coroutine")
+    ]
     modules = ((each, str(getattr(each, "__module__", ""))) for each in (*filter(None, found), *tools))
     return [each for each, module in modules if not module.startswith(("langchain", "langgraph"))]
