@@ -385,7 +385,7 @@ class DurableScenario:
     @pytest.mark.long(keep=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("has_waited", [False, True])
-    def test_a_cancelled_turn_is_saved_without_the_permit_of_an_added_block(self, has_waited):
+    def test_a_cancelled_turn_is_saved_once_it_has_the_permit_of_an_added_block(self, has_waited):
         turn = self.turn.function
 
         @tallystick.workflow(strict=True)
@@ -402,8 +402,9 @@ class DurableScenario:
                     await self._decide(client, run, approves=True)
                     await cluster.sleep(10)
                 await run.cancel()
+                await client.agent("holder").send("go on")
                 with pytest.raises(tallystick.RunCancelled):
-                    await run.result(timeout_s=10)
+                    await run.result(timeout_s=60)
             assert [each.text for each in await self.conversation(client, "ann")].count("booked 9") == 2
             assert list(world.bank.values()) == [9, 9]
 
@@ -485,7 +486,7 @@ class DurableScenario:
 
     @pytest.mark.slow
     @pytest.mark.long
-    @pytest.mark.parametrize("delays_s", [(0, 1000), (1000, 0)], ids=["skips its turn", "gets further"])
+    @pytest.mark.parametrize("delays_s", [(0, 100), (1000, 0)], ids=["is slower", "gets further"])
     def test_later_turns_keep_their_results_if_a_replayed_loser(self, delays_s):
         turn = self.turn.function
 

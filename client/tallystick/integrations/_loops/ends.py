@@ -163,7 +163,8 @@ class LoopEnd:
         """Let these results stand only while the code handles the error. A retry makes their calls again."""
         if names and not self._note("stands", names[0]) and self._scope.run.replay.journal.is_behind(self._scope):
             return  # Earlier code has accepted them, and its later results wouldn't fit new ones.
-        self._forget_with(error, [self._add("stands", name) for name in names])
+        # With an error in these notes, the journal knows which calls have followed the failure that is retried.
+        self._forget_with(error, [self._add("stands", name, error=None) for name in names])
         for name in names:
             self._add("rejected", name)
 

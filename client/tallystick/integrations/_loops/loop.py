@@ -334,13 +334,13 @@ class Loop:
         """A retry may accept a reply that a validator had rejected, unless a later reply has led to a tool call."""
         scope = self.scope or _scope()
         replay, last = scope.run.replay, scope.run.replay.stored.find(self.last_reply)
-        if last is None or not replay.journal.is_behind(scope):
+        is_retried = replay.retries or scope.inside or not scope.run.workflow
+        if not (last and is_retried and replay.journal.is_behind(scope)):
             return
         later = [each for each in replay.stored.in_scope(scope.id) if each.turn == last.turn and each.seq > last.seq]
         later = [each for each in later if not each.label.startswith(("output/", "session/"))]
         if later and not any(each.label.startswith(("tool/", APPROVAL)) for each in later):
-            seqs = [each.seq for each in later if scope.inside or replay.notes.precedes_retry(each.seq)]
-            replay.journal.make_spare(scope, last.seq, max(seqs, default=0) + 1, is_harmless=True)
+            replay.journal.make_spare(scope, last.seq, max(each.seq for each in later) + 1, is_harmless=True)
 
     async def before_return(self) -> None:
         """Give a replay the run's cancel within a turn that hadn't ended. Its next call may be that of a `finally`."""
