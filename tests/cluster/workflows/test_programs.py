@@ -436,11 +436,10 @@ def test_the_blocking_client_refuses_a_race_of_threads(client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("orders", "warnings"), [([1, 2, 3], 0), ([1, 2], 1)])
-def test_stored_tasks_that_queue_behind_a_new_effect_get_their_chance(client, caplog, orders, warnings):
+def test_a_new_effect_that_keeps_the_stored_ones_from_their_thread_is_refused(client):
     @tallystick.step
     def transfer(order, *, effect_key):
-        return order
+        happened.append(order)
 
     def job(agent):
         is_queued = threading.Event()
@@ -450,9 +449,11 @@ def test_stored_tasks_that_queue_behind_a_new_effect_get_their_chance(client, ca
             is_queued.set()
         if executions:
             raise ConnectionError
-        return list(results)
+        list(results)
 
-    executions, agent = [orders, [2, 3]], client.agent(f"queue/{warnings}")
+    executions, agent = [[1, 2, 3], [2, 3]], client.agent("queue")
     with pytest.raises(ConnectionError):
         agent.run(job)
-    assert (agent.run(job), caplog.text.count("may happen twice")) == (orders, warnings)
+    with pytest.raises(tallystick.Conflict) as raised:
+        agent.run(job)
+    assert (raised.value.metadata["code"], happened) == ("changed_arguments", [2, 3])
