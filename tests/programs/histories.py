@@ -18,10 +18,10 @@ from tests.programs.deploys import DeployedProcess, Deploys
 from tests.programs.edits import check_repeats, edited, with_patches, with_payments
 from tests.programs.execution import FAILURES, OwnError, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
-from tests.programs.process import CLEANUP, RUN_ID, Body, CheckProcess, Process, WorkerProcess, workflow
+from tests.programs.process import RUN_ID, Body, CheckProcess, Process, WorkerProcess, workflow
 from tests.programs.program import KINDS, Block, generate, generate_workflow, smaller, text
 from tests.programs.reference import Broken, check, check_so_far
-from tests.programs.world import LONG_S, TIMEOUT_S, World
+from tests.programs.world import CLEANUP, LONG_S, TIMEOUT_S, World
 
 USUAL = ("late", "everywhere", "sometimes", "recovered", "refactored", "changed", "patched")
 """The histories of every seed, which are methods of `_Histories`. `separately` takes many times as long."""
@@ -316,7 +316,6 @@ class _Histories:
                 if error is None and cleanups:
                     raise Broken("cancel: one execution has cleaned up, and a later one has ended the run as done")
                 if error is None:
-                    self._world.calls.pop(CLEANUP, None)  # Its process was killed before the call had any effect.
                     await check(self._program, self._world, await _states(client, self._world))
                 elif not (beside and isinstance(error, RunCancelled)):
                     raise Broken(f"error: the run raised {error!r}")

@@ -20,13 +20,11 @@ from tallystick._model.step_names import is_bookkeeping
 from tallystick.testing import SimCluster
 from tallystick_node.sim.loop import State
 from tests.programs.execution import FAILURES, Calls, ServiceError, caught, outcome_of
-from tests.programs.world import SLEEPS_S, TIMEOUT_S, World
+from tests.programs.world import CLEANUP, SLEEPS_S, TIMEOUT_S, World
 
 Body = Callable[[Calls], Awaitable[str]]
 
 RUN_ID = "generated"
-CLEANUP = "cleanup"
-"""The site of the step that a cancelled workflow calls."""
 
 _ANSWER = {"type": "string"}
 _TTL_S = 1.0

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from tests.programs.execution import FAILURES, Calls, Place, ServiceError, caught, execute, outcome_of
 from tests.programs.program import WAITS, Block
-from tests.programs.world import Effect, World
+from tests.programs.world import CLEANUP, Effect, World
 
 
 class Broken(Exception):
@@ -41,7 +41,8 @@ async def check(program: Block, world: World, states: Mapping[str, list[str]]) -
         raise Broken("key: two sites have the same one")
     reference = _Reference(world)
     await caught(execute(program, reference, Place()))
-    if others := world.calls.keys() - reference.sites:
+    # The end of an execution can cancel the code too, but its cleanup must then have no effect.
+    if others := (world.calls.keys() - {CLEANUP} | world.effects.keys()) - reference.sites:
         raise Broken(f"way: one execution would not have called {sorted(others)}")
     for agent in states.keys() | reference.written.keys():
         found, written = states.get(agent, []), reference.written[agent]

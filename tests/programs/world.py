@@ -17,6 +17,9 @@ LONG_S = 2.5
 """A workflow that waits for so long gives up its worker."""
 SLEEPS_S = {"sleep": 0.05, "long_sleep": LONG_S}
 
+CLEANUP = "cleanup"
+"""The site of the step that a cancelled workflow calls."""
+
 _STALLED_S = 3600.0
 _FAILING_SHARE = 0.3
 _SAME_SHARE = 0.8

@@ -424,8 +424,8 @@ class Journal:
         """Record a call that has had its turn."""
         if self.is_cut(call.name):
             self._notes.add(OPENED, _again_key(call.name), {})
-        if call.caller.handling is None:
-            call.caller.scope.last_cuts.clear()
+        if (cuts := call.caller.scope.last_cuts) and not Origin.of(call.cause).in_handler:
+            cuts.clear()
 
     def add_inner(self, call: Call) -> None:
         """Record a call inside a step, since the next attempt at that step has to repeat it."""

@@ -28,10 +28,10 @@ class Lane:
 
     Attributes:
         calls: the number of the run's calls that it is in.
-        is_in_handler: it was started while an error was being handled, or by a lane that was.
+        handling: the error that was being handled when it was started, or when a lane above it was.
     """
 
-    __slots__ = ("calls", "depth", "ended", "is_in_handler", "start", "waited")
+    __slots__ = ("calls", "depth", "ended", "handling", "start", "waited")
 
     def __init__(self, *, is_thread: bool = False) -> None:
         self.start: Final = here()
@@ -39,8 +39,8 @@ class Lane:
         self.calls = 0
         self.waited = next(_ticks) if is_thread else 0
         self.ended = math.inf
-        is_inherited = self.start is not None and self.start.lane.is_in_handler
-        self.is_in_handler: Final[bool] = is_inherited or isinstance(sys.exception(), Exception)
+        error, inherited = sys.exception(), self.start.lane.handling if self.start else None
+        self.handling: Final[Exception | None] = error if isinstance(error, Exception) else inherited
 
     def waits(self) -> None:
         """Record that its task waits."""

@@ -119,4 +119,4 @@ def _handles_error(call: Call) -> bool:
     scope, lane = call.caller.scope, LANE.get()
     if (handling := scope.failures.own(call.caller.handling)) is not None:
         return isinstance(handling, Exception)
-    return not scope.inside and lane is not None and lane.is_in_handler
+    return not scope.inside and lane is not None and lane.handling is not None

@@ -91,3 +91,9 @@ def test_a_child_keeps_its_place_in_a_race():
 def test_an_effect_after_a_loop_with_done_is_not_repeated(later):
     for seed in range(4):
         passes(seed, ["changed"], block_of("retried", ("done", [], ["once"]), "plain", later))
+
+
+@pytest.mark.slow
+def test_a_cut_call_is_not_made_again_if_its_fallback_has_tasks_of_its_own():
+    for seed in range(3):
+        passes(seed, ["everywhere"], block_of(("wait_for", ["stalled"], [("gather", ["plain"], ["keyed"])])))

@@ -166,8 +166,9 @@ def handler_mark(caller: Caller) -> str:
     scope, lane = caller.scope, LANE.get()
     if (handling := scope.failures.own(caller.handling)) is None:
         # A task doesn't see the error that was being handled when it was started.
-        is_in_handler = lane and lane.is_in_handler and not (scope.lane and scope.lane.is_in_handler)
-        return OWN_ERROR if is_in_handler else ""
+        handling = lane.handling if lane else None
+        if handling is None or (scope.lane and scope.lane.handling is handling):
+            return ""
     return STORED_ERROR if scope.failures.is_of_calls(handling) or is_timeout(handling) else OWN_ERROR
 
 
