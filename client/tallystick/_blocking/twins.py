@@ -4033,7 +4033,7 @@ class SyncRunHandle[ResultT]:
                 the code passes this one difference: it makes the new call, with a new effect key, or leaves out the
                 stored call that it no longer makes. So "repeat" can make an effect happen a second time.
             call: The stored call that the new one replaces, as `tallystick run show` lists it. "keep" then applies to
-                that one call, and needs this if several fit and the run's history can't tell them apart. If parallel
+                that one call, and needs this if several fit whose single arguments aren't stored. If parallel
                 tasks have made them, a wrong choice swaps their results.
             hold: The `RunInfo.hold` that your decision is about. It is required once the run has had a decision, so
                 that a decision which arrives twice can't also apply to the run's next hold.

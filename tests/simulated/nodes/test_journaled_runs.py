@@ -80,10 +80,7 @@ async def test_a_run_whose_prompt_changes_in_each_execution_kills_only_one_worke
 
 def test_the_end_of_a_note_is_the_same_request_before_and_after_the_upgrade():
     end = EndStep(1, Target("n", "a"), "n", 1, has_failed=False, mutation=completed_mutation("n", 1, b"1", ""))
-    before, after = (
-        decode_commands(encode_request(replace(end, is_note=each), "key"))[0]
-        for each in (False, True)
-    )
+    before, after = (decode_commands(encode_request(replace(end, is_note=each), "key"))[0] for each in (False, True))
     assert (before.idempotency, before.is_note, after.is_note) == (after.idempotency, False, True)
 
 
