@@ -31,7 +31,7 @@ async def repeat_until_it_goes_on(run):
     codes = []
     while True:
         for _ in range(8):
-            await asyncio.sleep(10)
+            await asyncio.sleep(4)
             if (info := await run.info()).is_held:
                 break
         else:

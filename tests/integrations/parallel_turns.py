@@ -7,7 +7,7 @@ import pytest
 
 import tallystick
 from tests.integrations.durable_scenario import world
-from tests.integrations.loop_checks import PROGRAM, execute, replayed, take_time
+from tests.integrations.loop_checks import PROGRAM, HeldError, execute, replayed, take_time
 from tests.wait import WITHIN_S
 
 
@@ -81,14 +81,15 @@ class ParallelTurns:
         execute(body)
         assert seen == [True, True]
 
-    def test_turns_that_have_swapped_their_races_are_refused(self):
+    def test_turns_that_have_swapped_their_races_are_stopped(self):
         keys = ["a", "b"]
 
         async def body(agent):
             keys.reverse()
             await asyncio.gather(*(self.with_deadline(agent, key, key) for key in keys))
 
-        with pytest.raises(tallystick.Invalid, match="in another race than before"):
+        # The journal and the check of races both stop it, and either may come first.
+        with pytest.raises((tallystick.Invalid, HeldError), match=r"in another race than before|^missing_call"):
             execute(body)
         assert set(world.begun.values()) == {1}
 

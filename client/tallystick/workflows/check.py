@@ -203,9 +203,8 @@ class _DryExecution(Execution):
     def _unchecked(self) -> tuple[str, ...]:
         """Return the calls at which the check has stopped, and behind which a worker has more history to repeat."""
         stored, is_behind = self._replay.stored, self._replay.journal.is_behind(self._scope)
-        calls = [
-            each for each in self._dry.stopped if is_behind or stored.made_in([each.name]) or _has_own_history(each)
-        ]
+        stopped = [each for each in self._dry.stopped if not (each.step and each.step.step.only_asks)]
+        calls = [each for each in stopped if is_behind or stored.made_in([each.name]) or _has_own_history(each)]
         return tuple(each.name.removeprefix(ONCE).removeprefix(f"{self.run.name}:") for each in calls)
 
     async def _forget(self, names: Collection[str]) -> None:

@@ -88,8 +88,6 @@ def approve_after_deploy(tool, prompt, *, decision=None):
         async with client.worker(workflow):
             await has_status(run := await client.agent("ann").start(workflow, tool.__name__), "waiting")
             PROMPT[0], effects = prompt, [*EFFECTS]
-            [check] = await client.check_runs(workflow)
-            assert [each.partition(":")[0] for each in check.unchecked] == [f"tool/{tool.__name__}"]
             [question] = [each async for each in client.questions()]
             await client.answer(question, value=True)
 

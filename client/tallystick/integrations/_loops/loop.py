@@ -399,6 +399,13 @@ class Loop:
         if self.end and any(result for _, result in calls.values()):
             self.end.reject(error, [name for name in tools if has_failed(calls[name][1])] if tools else [*calls])
 
+    def skip_interrupted(self, label: str, place: JSON) -> None:
+        """Pass over the stored calls at a place that were made again after a cancel, which a replay may not get."""
+        scope, digest = _scope(), self._digest(label, place)
+        name_of = partial(call_name, scope.run.name, label, digest)
+        while scope.run.replay.stored.find(name_of(scope.counts.lowest_free(digest) + 1)):
+            scope.record_call(name_of(scope.counts.next(digest)))
+
     def has_begun(self, label: str, place: JSON) -> bool:
         """Return whether an earlier execution has stored this call, with or without its result."""
         return self._stored(label, place) is not None

@@ -49,6 +49,7 @@ class TurnSession:
         self._earlier: dict[int | None, list[TResponseInputItem]] = {}
         self._has_ended = False
         self._writes: dict[str | None, tuple[list[TResponseInputItem], int]] = {}
+        self._added: set[str | None] = set()
         self._whole_parts: set[str] = set()
         """The parts that begin the turn again, since the session had lost those before them."""
         self._options: dict[str, Any] = {}
@@ -189,7 +190,10 @@ class TurnSession:
                 if not any(stored[at : at + len(items)] == items for at in range(start, len(stored))):
                     await session.add_items(items, **self._options)
 
-        await self._loop.call("session/add", part, add, RetryPolicy())
+        if part not in self._added:
+            self._loop.skip_interrupted("session/add", part)
+            await self._loop.call("session/add", part, add, RetryPolicy())
+            self._added.add(part)
         if items and not isinstance(session, TallystickSession) and not await self._read(1):
             warn_once("a session has lost its turn. A replay repeats clear_session and pop_item, so put them in steps")
 
@@ -207,6 +211,7 @@ class TurnSession:
 
     async def _read_once(self, place: str | int, read: Callable[[], Awaitable[object]]) -> Any:
         """Return the result of `read` as a step, so that a replay doesn't call it."""
+        self._loop.skip_interrupted("session/read", place)
         return await self._loop.call("session/read", place, read, RetryPolicy())
 
 

@@ -33,6 +33,13 @@ def has_cuts(caller: Scope) -> bool:
 def set_last_cut(caller: Scope, conversation_id: str, key: str) -> None:
     """Set what `last_cut` returns."""
     _last_cuts.setdefault(caller, {})[conversation_id] = key
+    if key:
+        waive_order(caller)
+
+
+def waive_order(caller: Scope) -> None:
+    """Let the later loads and saves differ from the stored ones, since `save_rest` compares the messages instead."""
+    caller.run.replay.journal.waive(caller, ("conversation/read", "conversation/save", "conversation/part"))
 
 
 def was_cut(caller: Scope, turn: Conversation) -> bool:

@@ -15,7 +15,7 @@ from pydantic_ai.conversation_store import ConversationConflict, ConversationEnt
 from pydantic_ai.messages import ModelMessage
 
 from tallystick.integrations._loops.loop import Loop
-from tallystick.integrations.pydantic_ai._cut_turns import last_cut, replies_in, save_rest, set_last_cut
+from tallystick.integrations.pydantic_ai._cut_turns import last_cut, replies_in, save_rest, set_last_cut, waive_order
 from tallystick.integrations.pydantic_ai._late_turns import depends_on_history
 from tallystick.runs.scope import Scope, outside_runs
 
@@ -33,7 +33,7 @@ def note_turn(loop: Loop, messages: list[ModelMessage]) -> None:
     caller = cast("Scope", loop.scope)
     _replies.setdefault(caller, set()).update(replies_in(messages))
     if loop.given and loop.given.is_allowed:  # Otherwise each later load and save would need a decision of its own.
-        caller.run.replay.journal.waive(caller, ("conversation/read", "conversation/save", "conversation/part"))
+        waive_order(caller)
 
 
 def durable_replies(caller: Scope, messages: list[ModelMessage]) -> list[str]:
