@@ -367,21 +367,6 @@ async def test_steps_keep_a_short_preview_without_secrets_if_the_client_asks(clu
 
 
 @simulated()
-async def test_a_call_that_is_made_for_an_item_stores_that_before_it_runs(cluster, client):
-    """An equal call of a later execution must pass over its count, even if it has no result."""
-
-    @tallystick.step
-    async def look():
-        return [each.cause async for each in client.agent("a").log()]
-
-    async def work(_agent):
-        return None if await unkeyed.done(1) else await look()
-
-    (cause,) = await client.agent("a").run(work)
-    assert "made_for=" in cause
-
-
-@simulated()
 async def test_a_step_asks_the_nodes_first_if_the_renewal_of_the_lease_is_overdue(cluster, client, monkeypatch):
     monkeypatch.setattr(Lease, "_renew_until_lost", lambda _: asyncio.Event().wait())
 

@@ -89,24 +89,28 @@ async def killed(run: Awaitable[object]) -> None:
 
 
 @pytest.mark.slow
-def test_new_code_finds_what_the_old_one_did() -> None:
+def test_new_code_behind_a_patch_finds_what_the_old_one_did() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         async def support(agent: Agent, tickets: list[int]) -> None:
-            for ticket in reversed(tickets) if is_new else tickets:
-                if is_new and await steps.send.done(ticket):
+            for ticket in tickets:
+                if is_new and await agent.patched("skip-sent") and await steps.send.done(ticket):
                     continue
                 await steps.send(ticket, await steps.draft(f"t{ticket}"))
+
+        async def answer_by_hand(_agent: Agent, ticket: int) -> None:
+            await steps.send(ticket, "by hand")
 
         is_new = False
         world.kills = {"t4"}
         await killed(client.agent("a").run(support, [1, 2, 3, 4, 5]))
+        await client.agent("a").run(answer_by_hand, 5)
         is_new = True
         await client.agent("a").run(support, [1, 2, 3, 4, 5])
         assert Counter(each for each in world.happened if isinstance(each, str)) == Counter(
-            {"t1": 1, "t2": 1, "t3": 1, "t4": 2, "t5": 1}
+            {"t1": 1, "t2": 1, "t3": 1, "t4": 2}
         )
         sent = [each[:2] for each in world.happened if isinstance(each, tuple)]
-        assert sent == [(1, "T1"), (2, "T2"), (3, "T3"), (5, "T5"), (4, "T4")]
+        assert sent == [(1, "T1"), (2, "T2"), (3, "T3"), (5, "by hand"), (4, "T4")]
 
     simulated(scenario)
 
