@@ -84,6 +84,7 @@ class RunHistory:
     Attributes:
         by_name: those with a step of the run, and those that this execution has made inside steps.
         lasting: by name, the steps that earlier executions have begun and that outlive the run.
+        ids: those of all calls.
         digests: the digests in the names of the steps of earlier executions.
         causes: by name, the whole causes of those steps, but for those that are gone.
         clock: numbers what this execution does.
@@ -92,6 +93,7 @@ class RunHistory:
     def __init__(self, run: str, log: RunLog) -> None:
         self.by_name: Final[dict[str, StoredCall]] = {}
         self.lasting: Final[dict[str, StoredCall]] = {}
+        self.ids: Final[set[str]] = set()
         self.digests: Final[set[str]] = set()
         self.causes: Final[dict[str, str]] = {}
         self.clock: Final = itertools.count(THIS_EXECUTION)
@@ -132,12 +134,14 @@ class RunHistory:
     def add(self, call: StoredCall) -> StoredCall:
         """Add a call unless one of its name is known, and return the one that is kept."""
         if (found := self._all.setdefault(call.name, call)) is call:
+            self.ids.add(call.id)
             self._by_scope[call.origin.scope_id].append(call)
         return found
 
     def remove(self, call: StoredCall) -> None:
         """Undo `add`, for a call that later attempts make unseen."""
         if self._all.pop(call.name, None):
+            self.ids.discard(call.id)
             self._by_scope[call.origin.scope_id].remove(call)
 
     def get(self, name: str) -> StoredCall | None:

@@ -141,12 +141,13 @@ class Journal:
         reopened = {name: seq for note, name, seq in failures if notes.get(note.kind, note.key) is not note}
         retried_since = min((seq for seq in reopened.values() if seq >= THIS_EXECUTION), default=math.inf)
         may_be_retried = bool(scope.inside or self._replay.retries or not scope.run.workflow)
-        placed = (each for scope_id in ids for each in self._history.in_scope(scope_id))
-        for each in itertools.chain(placed, self._unplaced_in(scope)):
+        calls = [each for scope_id in ids for each in self._history.in_scope(scope_id)] + self._unplaced_in(scope)
+        retries = self._retries_around(scope) if calls else []
+        for each in calls:
             if each.id in self.decisions.drop or each.label == LIMIT:
                 continue
-            has_failed = self._is_reopened(each, has_failed=each.name in reopened)
-            follows_error = each.seq > retried_since or notes.follows_retried_failure(each.seq)
+            has_failed = self._is_reopened(each, retries, has_failed=each.name in reopened)
+            follows_error = each.seq > retried_since or any(failed < each.seq < until for failed, until in retries)
             if has_failed or (may_be_retried and each.origin.in_handler == OWN_ERROR):
                 self._add_spare(cursor, each, is_harmless=True)
             elif follows_error or each.is_unplaced or each.origin.scope_id != scope.id:
@@ -167,10 +168,16 @@ class Journal:
         left = (each for each in self._history.in_scope("") if each.id not in scope.chain[0].asked)
         return [each for each in left if each.is_unplaced and each.seq > since_seq]
 
-    def _is_reopened(self, call: StoredCall, *, has_failed: bool) -> bool:
+    def _retries_around(self, scope: Scope) -> list[tuple[int, float]]:
+        """Return the seqs between which each withdrawn failure has held, but for those that were inside other steps."""
+        around = {scope_id for each in scope.chain for scope_id in (each.id, each.first_id)}
+        found = ((Origin.of(note.value.get("origin")).scope_id, note, to) for note, to in self._notes.retried_failures)
+        return [(note.seq, to) for inside, note, to in found if inside in around or inside not in self._history.ids]
+
+    def _is_reopened(self, call: StoredCall, retries: Sequence[tuple[int, float]], *, has_failed: bool) -> bool:
         """Return whether a retry has withdrawn a call's error. A question is still open after its timeout."""
         if call.is_lasting and call.step:
-            return not call.step.is_completed and (has_failed or self._notes.precedes_retry(call.seq))
+            return not call.step.is_completed and (has_failed or any(call.seq < until for _, until in retries))
         return has_failed and call.label != ASK and not self._replay.has_result(call.name)
 
     def _add_spare(self, cursor: Cursor, call: StoredCall, *, is_harmless: bool) -> None:

@@ -117,8 +117,8 @@ class Notes:
     """The notes of one run."""
 
     def __init__(self, run: str, log: RunLog) -> None:
-        self._retried_failures: list[tuple[int, float]] = []
-        """For each failure of an earlier execution that was withdrawn, the seqs between which it held."""
+        self.retried_failures: list[tuple[Note, float]] = []
+        """Each failure of an earlier execution that was withdrawn, with the seq until which it held."""
         self._run = run
         self._log = log
         self._by_kind: dict[str, dict[str, Note]] = defaultdict(dict)
@@ -143,16 +143,16 @@ class Notes:
             if note.name not in forgotten:
                 self._by_kind[note.kind][note.key] = note
         failures = (note for note in found if note.is_failure and note.name in forgotten)
-        self._retried_failures = [(note.seq, forgotten[note.name]) for note in failures]
+        self.retried_failures = [(note, forgotten[note.name]) for note in failures]
         return found
 
     def follows_retried_failure(self, seq: int) -> bool:
         """Return whether a seq lies between a failure and the retry that has withdrawn it."""
-        return any(failed < seq < retried for failed, retried in self._retried_failures)
+        return any(failed.seq < seq < retried for failed, retried in self.retried_failures)
 
     def precedes_retry(self, seq: int) -> bool:
         """Return whether a retry has withdrawn a failure since a seq."""
-        return any(seq < retried for _, retried in self._retried_failures)
+        return any(seq < retried for _, retried in self.retried_failures)
 
     def get(self, kind: str, key: str) -> Note | None:
         """Return a note, or None."""
@@ -245,7 +245,7 @@ class Notes:
             if self.get(note.kind, note.key) is note:
                 del self._by_kind[note.kind][note.key]
                 if note.is_failure and note.seq:
-                    self._retried_failures.append((note.seq, math.inf))
+                    self.retried_failures.append((note, math.inf))
             self._unwritten.pop(note, None)
             if note.was_sent:
                 names.append(note.name)

@@ -97,3 +97,10 @@ def test_an_effect_after_a_loop_with_done_is_not_repeated(later):
 def test_a_cut_call_is_not_made_again_if_its_fallback_has_tasks_of_its_own():
     for seed in range(3):
         passes(seed, ["everywhere"], block_of(("wait_for", ["stalled"], [("gather", ["plain"], ["keyed"])])))
+
+
+@pytest.mark.slow
+def test_a_failure_inside_a_step_makes_no_call_beside_that_step_spare():
+    fallback = ("gather", [("nested", ["plain"])], [("thread", ["plain"])])
+    for seed in range(8):
+        passes(seed, ["everywhere"], block_of(("wait_for", ["stalled"], [fallback])))
