@@ -98,7 +98,8 @@ class DeployedProcess(process.Process):
         while not (await run.status()).has_ended:
             async with self.client.worker(process.workflow):
                 self.is_settling = True
-                await asyncio.sleep(_LIFE_S)
+                # A timeout of `wait_for` doesn't outlast a worker, so each execution waits for it again.
+                await asyncio.sleep(_LIFE_S + execution.LIMIT_S * [*self.world.kinds.values()].count("stalled"))
                 self.is_settling = False
                 await asyncio.sleep(_SETTLED_S)
             self.world.lines.append("DEPLOY")

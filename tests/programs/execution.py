@@ -16,7 +16,7 @@ from tests.programs.program import CALLS, ROUNDS, Block, Statement
 
 type _Task = asyncio.Task[str]
 
-_LIMIT_S = 0.5
+LIMIT_S = 0.5
 """The time limit of `wait_for`."""
 
 
@@ -222,7 +222,7 @@ async def _as_completed(statement: Statement, calls: Calls, place: Place, last: 
 async def _wait_for(statement: Statement, calls: Calls, place: Place, last: str) -> str:
     """The second block is the fallback."""
     try:
-        return await asyncio.wait_for(execute(statement.blocks[0], calls, place, last), _LIMIT_S)
+        return await asyncio.wait_for(execute(statement.blocks[0], calls, place, last), LIMIT_S)
     except TimeoutError:
         return await execute(statement.blocks[1], calls, place, "timeout")
 

@@ -287,12 +287,12 @@ PROGRAMS = [
     (flag, ["kill"], ["report1", ("archive", "report1"), ("boss", "report1")], ""),
     (call_after_send, ["kill"], [ANN, "V1", ("ann", "V1"), BOB, "V2", ("bob", "V2")], ""),
     (equal_questions, ["TimeoutError", "kill", "TimeoutError"], [ANN, BOB], ""),
-    (effect_outside_steps, ["kill"], [ANN, "count ann", BOB, "count bob"], ""),
+    (tail_lost, ["kill"], [ANN, "close ticket"], ""),
+    (filter_first_vouchers, [], ["V1", ("ann", "V1"), "V2", ("bob", "V2")], ""),
     # The guide tells people not to write these.
+    (effect_outside_steps, ["kill"], [ANN, "count ann", "count ann", BOB, "count bob"], ""),
     (undo_then_raise, ["ConnectionError"], ["reserve", "release", "bad", "confirm"], "after the error"),
     (fallback_then_own_error, ["KeyError"], ["fallback", "bad"], ""),
-    (tail_lost, ["kill"], [ANN], ""),
-    (filter_first_vouchers, [], ["V1", ("ann", "V1"), "V2", ("bob", "V2")], "Ask done() inside the loop"),
     (cleanup_while_waiting, ["TimeoutError"], ["cleanup", "deploy"], ".do ran in a `finally`"),
 ]
 
@@ -417,11 +417,11 @@ def test_runs_of_two_files_with_one_name_stay_apart(agent, twins, end):
 
 def test_steps_of_two_files_with_one_name_stay_apart(agent, twins):
     def both(agent):
-        for package in ("billing", "crm") if world.execution == 1 else ("crm", "billing"):
+        for package in ("crm", "billing") if world.execution == 2 else ("billing", "crm"):
             assert twins(package).fetch() == f"{package}.chores"
         kill()
 
-    assert play(agent, both) == ["kill", "ok"]
+    assert play(agent, both) == ["kill", "Conflict", "ok"]
 
 
 SPAWNING = """

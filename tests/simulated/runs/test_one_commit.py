@@ -253,7 +253,9 @@ async def test_the_end_of_a_run_can_be_sent_again_after_it_has_released_the_leas
 @simulated()
 async def test_the_end_of_a_run_withdraws_a_question_that_only_an_earlier_execution_has_asked(cluster, client):
     async def work(agent):
-        if not happened:
+        try:
+            happened.pop()
+        except IndexError:  # A later execution need not repeat what has followed an error of the code itself.
             happened.append("asking")
             await agent.ask("Go on?")
 

@@ -224,7 +224,10 @@ def test_questions_end_with_their_run_branch_and_agent() -> None:
             await agent.run(changed)
         assert len(await listed(client)) == 3
         asks = False
-        await agent.run(changed)  # the new code has no such question
+        with pytest.raises(tallystick.Conflict):
+            await agent.run(changed)  # the new code has no such question
+        assert len(await listed(client)) == 3
+        await agent.run(changed, resume=False)
         assert {each.id for each in await listed(client)} == {"go-main", "go-try"}
         await branch.delete_branch()
         assert {each.id for each in await listed(client)} == {"go-main"}
