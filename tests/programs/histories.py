@@ -220,7 +220,8 @@ class _Histories:
             raised: set[str] = set()
             while True:
                 _, error = await self._start(lambda calls: execute(self._program, calls, Place()), lambda _: False)
-                if error is None:
+                # A retry is refused if its new way resembles a call from after the error, as the manual says.
+                if error is None or (raised and _code_of(error) == "retried_call"):
                     break
                 outcome, cause = f"{outcome_of(error)} {error}", error
                 while isinstance(cause, OwnError):  # One handler raises it for any failure of its block.
@@ -366,7 +367,11 @@ def _body(program: Block) -> Body:
 
 def _is_held(error: BaseException) -> bool:
     """A held workflow is cancelled by `_answer_all`, and a plain run raises the fields of the hold."""
-    return isinstance(error, RunCancelled) or (isinstance(error, Conflict) and "code" in error.metadata)
+    return isinstance(error, RunCancelled) or bool(_code_of(error))
+
+
+def _code_of(error: BaseException) -> str:
+    return error.metadata.get("code", "") if isinstance(error, Conflict) else ""
 
 
 def _only_at(number: int) -> Callable[[str], bool]:
