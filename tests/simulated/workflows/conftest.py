@@ -6,11 +6,13 @@ import pytest
 
 from tallystick_node.api.call_dispatch import CallDispatch
 from tests.simulated.workflows.harness import happened
+from tests.simulated.workflows.versions import world
 
 
 @pytest.fixture(autouse=True)
 def _nothing_has_happened():
     happened.clear()
+    world.is_deployed, world.keys = False, set()
 
 
 @pytest.fixture

@@ -19,6 +19,15 @@ async def note(what):
     return what
 
 
+def prompt():
+    """Return the prompt of the code that is deployed. A test changes it by adding "new prompt" to `happened`."""
+    return next((each for each in reversed(happened) if each.endswith("prompt")), "old prompt")
+
+
+def sent():
+    return [each for each in happened if not each.endswith("prompt")]
+
+
 def simulated(nodes=1, seed=1, **settings):
     """Make a test of an `async def` that takes `cluster` and `client`, and fixtures after them."""
 
@@ -72,6 +81,11 @@ async def has_status(run, status):
         return await run.status() == status
 
     await poll(look, within_s=60, what=f"the run is {status}")
+
+
+async def waiting_run(client, workflow, *args, **options):
+    await has_status(run := await client.agent("a").start(workflow, *args, **options), "waiting")
+    return run
 
 
 async def is_held(run):

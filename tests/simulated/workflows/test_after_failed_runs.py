@@ -96,14 +96,6 @@ async def pays(agent, amount):
     await pay(7, amount)
 
 
-@pytest.mark.parametrize("amount", [40, 400])
-@simulated()
-async def test_a_run_says_that_it_has_used_the_arguments_of_a_failed_one(cluster, client, amount):
-    async with client.worker(pays):
-        await has_status(await client.agent("a").start(pays, 400), "failed")
-        await has_status(run := await client.agent("a").start(pays, amount), "done")
-    assert happened == [400, 400]
-    assert ("arguments of an unfinished call" in str((await run.info()).warnings)) == (amount != 400)
 
 
 async def question_of(client, run):
@@ -243,19 +235,15 @@ async def test_one_retry_repeats_all_items_of_a_group_of_errors(cluster, client)
 
 
 @simulated()
-async def test_a_call_that_followed_the_error_is_kept_only_by_name(cluster, client):
+async def test_a_changed_retry_cannot_keep_the_call_of_another_item_by_mistake(cluster, client):
     async with client.worker(mails):
         await has_status(run := await client.agent("a").start(mails, ["ann", "bob"], changes_prompt=True), "failed")
         happened.append("mended")
         await run.retry()
-        assert "next item of a list" in (await is_held(run)).detail
-        with pytest.raises(tallystick.Invalid, match="name a stored call"):
+        assert (await is_held(run)).divergence.code == "retried_call"
+        with pytest.raises(tallystick.Invalid):
             await run.resolve("keep")
-        await run.resolve("repeat")
-        held = await is_held(run)
-        await run.resolve("keep", call=held.detail.split("`")[1].partition("--call ")[2], hold=held.hold)
-        await run.result(timeout_s=60)
-    assert happened == ["bob", "mended", "ann"]
+    assert happened == ["bob", "mended"]
 
 
 @tallystick.step(identified_by="order")
@@ -304,7 +292,7 @@ async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cl
         happened.append("mended")
         await run.retry()
         if cleanup == "lost reply":  # The retry was to continue with the refund, which may have happened.
-            assert "refund_without_reply" in (await is_held(run)).detail
+            assert (await is_held(run)).divergence.code == "changed_arguments"
             await run.resolve("repeat")
         await run.result(timeout_s=60)
     assert "still counts them as done" in caplog.text

@@ -10,7 +10,7 @@ import tallystick
 from tallystick.v1 import workflow_pb2
 from tallystick_node.storage import limits
 from tallystick_node.web.run_metrics import workflow_metrics
-from tests.simulated.workflows import test_deploys as deploys
+from tests.simulated.workflows.held_runs import deploy, paying, waiting
 from tests.simulated.workflows.harness import has_status, simulated
 
 pytestmark = pytest.mark.slow
@@ -122,11 +122,9 @@ async def test_held_runs_are_counted_for_their_agents(cluster, client):
         request = workflow_pb2.GetBacklogRequest(namespace=client.namespace, **agents)
         return (await client._workflows.read(lambda stub: stub.GetBacklog, request)).held
 
-    deploys.code.prompt, deploys.code.hangs = "old", False
-    run = await deploys.before_deploy(client, deploys.refund)
+    run = await waiting(client, paying(5))
     assert await held() == 0
-    async with client.worker(deploys.deployed, strict=True):
-        await deploys.is_held(run)
+    await deploy(client, paying(6), run)
     assert [await held(), await held(agent="a"), await held(prefix="b")] == [1, 1, 0]
 
 

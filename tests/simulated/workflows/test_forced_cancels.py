@@ -4,7 +4,7 @@ import pytest
 
 import tallystick
 from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
-from tests.simulated.workflows.test_replaced_steps import answer, prompt, waiting
+from tests.simulated.workflows.harness import prompt, waiting_run
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ async def open_ids(client):
 @simulated()
 async def test_the_question_of_a_run_that_no_worker_has_cancelled_is_withdrawn(cluster, client):
     async with client.worker(asks_by_id):
-        run = await waiting(client, asks_by_id)
+        run = await waiting_run(client, asks_by_id)
     with pytest.raises(TimeoutError):
         await client.agent("a").ask("Of no run?", id="other", timeout_s=0)
     await run.cancel()
@@ -43,7 +43,7 @@ async def test_the_question_of_a_run_that_no_worker_has_cancelled_is_withdrawn(c
 @simulated()
 async def test_so_is_that_of_a_held_run(cluster, client, target):
     async with client.worker(leads, asks_by_id):
-        lead, member = await waiting(client, leads), client.agent("member").get_run("1")
+        lead, member = await waiting_run(client, leads), client.agent("member").get_run("1")
         await has_status(member, "waiting")
         happened.append("new prompt")
         await member.cancel()
@@ -56,11 +56,11 @@ async def test_so_is_that_of_a_held_run(cluster, client, target):
 @simulated()
 async def test_an_answer_to_that_question_leaves_the_run_held(cluster, client):
     async with client.worker(asks_by_id):
-        run = await waiting(client, asks_by_id)
+        run = await waiting_run(client, asks_by_id)
         happened.append("new prompt")
         await run.cancel()
         hold = (await is_held(run)).hold
-        await answer(client)
+        await client.answer("pay", value=True)
         await cluster.sleep(20)
         assert (await run.info()).questions == (hold,)
         happened.append("old prompt")

@@ -8,7 +8,7 @@ from pydantic import BaseModel, Field, SecretStr
 import tallystick
 from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, is_held, simulated
-from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
+from tests.simulated.workflows.harness import prompt, sent, waiting_run
 
 pytestmark = pytest.mark.slow
 
@@ -116,7 +116,7 @@ async def gains_a_payout(agent):
 @simulated()
 async def test_a_run_is_held_before_it_repeats_an_effect_for_the_fields_of_a_subclass(cluster, client):
     async with client.worker(gains_a_payout):
-        run = await waiting(client, gains_a_payout)
+        run = await waiting_run(client, gains_a_payout)
         happened.append("new prompt")
         await client.agent("a").send("thanks")
         assert "other fields of a subclass" in (await is_held(run)).detail

@@ -9,7 +9,7 @@ import tallystick
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, is_held, simulated
-from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
+from tests.simulated.workflows.harness import prompt, sent, waiting_run
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ async def test_a_deploy_does_not_silently_give_one_object_the_call_of_another(
     cluster, client, caplog, how, later, paid
 ):
     async with client.worker(pays):
-        run = await waiting(client, pays, how, later)
+        run = await waiting_run(client, pays, how, later)
         happened.append("new prompt")
         assert bool((await client.check_runs(pays))[0].may_repeat) == (later == "ab")
         await client.agent("a").send("thanks")
@@ -97,7 +97,7 @@ def append_text(reply, plan):
 @simulated(contexts=True)
 async def test_an_edit_is_not_swapped_for_one_that_differs_deep_in_an_object(cluster, client, later):
     async with client.worker(hands_in):
-        run = await waiting(client, hands_in, later)
+        run = await waiting_run(client, hands_in, later)
         happened.append("new prompt")
         await client.agent("a").send("thanks")
         if later == "ab":

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 import tallystick
 from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, has_status, is_held, poll, simulated
-from tests.simulated.workflows.test_replaced_steps import prompt, sent, waiting
+from tests.simulated.workflows.harness import prompt, sent, waiting_run
 
 pytestmark = pytest.mark.slow
 
@@ -140,7 +140,7 @@ async def gains_a_refund(agent, how):
 
 
 async def after_deploy(client, how):
-    run = await waiting(client, gains_a_refund, how)
+    run = await waiting_run(client, gains_a_refund, how)
     happened.append("new prompt")
     await client.agent("a").send("thanks")
     return run
@@ -298,7 +298,7 @@ async def test_a_run_gets_a_warning_if_its_question_has_got_another_type(cluster
         return (await look())[0]
 
     async with client.worker(asks):
-        run = await waiting(client, asks, own_id)
+        run = await waiting_run(client, asks, own_id)
         happened.append("new prompt" if is_changed else "old prompt")
         await client.answer(first := await next_question(None), {"month": 1})
         await next_question(first.tag)

@@ -12,7 +12,6 @@ from tests.wait import until
 
 pytestmark = pytest.mark.slow
 
-DROPPED = "had begun an effect in an earlier attempt"
 PROGRAM = {}
 
 
@@ -38,18 +37,10 @@ async def by_wire(*, effect_key):
     happened.append("wire")
 
 
-async def with_own_key():
-    assert tallystick.current_run().effect_key
-    happened.append("own key")
 
 
-@tallystick.step
-async def in_inner_step():
-    await with_own_key()
 
 
-async def with_message():
-    await tallystick.current_run().agent.client.agent("bank").send(5)
 
 
 async def nothing():
@@ -61,75 +52,20 @@ async def declines():
     raise ValueError
 
 
-@tallystick.step
-async def checkout():
-    attempt = tallystick.current_run().attempt
-    await PROGRAM["ways"][attempt - 1]()
-    if attempt < len(PROGRAM["ways"]):
-        raise ConnectionError
 
 
-@pytest.mark.parametrize("first", [by_card, with_own_key, in_inner_step, with_message])
-@pytest.mark.parametrize("second", [by_wire, nothing, None])
-@simulated()
-async def test_a_step_warns_if_its_next_attempt_goes_another_way(cluster, client, first, second):
-    PROGRAM["ways"] = [first, second or first]
-    warnings = await warnings_of(client, lambda _agent: checkout())
-    assert [DROPPED in each for each in warnings] == [True] * (second is not None)
 
 
-@simulated()
-async def test_so_does_a_step_that_is_a_fallback(cluster, client):
-    async def body(_agent):
-        try:
-            await declines()
-        except ValueError:
-            await checkout()
-
-    PROGRAM["ways"] = [by_card, by_wire]
-    assert [DROPPED in each for each in await warnings_of(client, body)] == [True]
 
 
-@simulated()
-async def test_and_one_in_a_race(cluster, client):
-    PROGRAM["ways"] = [by_card, by_wire]
-    warnings = await warnings_of(client, lambda agent: agent.first(paid=checkout(), late=agent.sleep(3600)))
-    assert [DROPPED in each for each in warnings] == [True]
 
 
-@tallystick.step
-async def hangs_at_bank(*, effect_key):
-    happened.append("card")
-    await asyncio.Event().wait()
 
 
-@tallystick.step(attempts=1)
-async def fails_at_bank(*, effect_key):
-    happened.append("card")
-    raise ConnectionError
 
 
-@pytest.mark.parametrize("payment", [by_card, hangs_at_bank, fails_at_bank])
-@simulated()
-async def test_and_one_whose_worker_was_killed(cluster, client, payment):
-    async def pays_and_waits():
-        with suppress(ConnectionError):
-            await payment()
-        await asyncio.Event().wait()
-
-    PROGRAM.update(body=lambda _agent: checkout(), ways=[pays_and_waits, by_wire])
-    async with killed_afterwards(cluster, program):
-        run = await client.agent("a").start(program)
-        await cluster.sleep(5)
-    async with client.worker(program):
-        await has_status(run, "done")
-    assert (happened, [DROPPED in each for each in (await run.info()).warnings]) == (["card", "wire"], [True])
 
 
-@simulated()
-async def test_an_attempt_that_comes_back_to_the_effect_withdraws_the_warning(cluster, client):
-    PROGRAM["ways"] = [by_card, nothing, by_card]
-    assert (await warnings_of(client, lambda _agent: checkout()), happened) == ((), ["card"])
 
 
 @tallystick.step(attempts=1)
@@ -282,66 +218,15 @@ async def fails_once(name):
         raise ConnectionError
 
 
-@pytest.mark.parametrize("cleanup", [nothing, by_card])
-@pytest.mark.parametrize("skips_fallback", [True, False])
-@simulated()
-async def test_a_retried_run_warns_if_a_deploy_passes_over_its_fallback(cluster, client, skips_fallback, cleanup):
-    async def body(_agent):
-        try:
-            await (nothing if skips_fallback and "mail" in happened else declines)()
-        except ValueError:
-            await by_wire()
-        try:
-            await fails_once("mail")
-        except ConnectionError:
-            await cleanup()
-            raise
-
-    await warnings_of(client, body, "failed")
-    async with client.worker(program):
-        run = await client.agent("a").start(program, id="run")
-        await run.retry()
-        await has_status(run, "done")
-    warnings = (await run.info()).warnings
-    assert ["without asking for its stored call" in each for each in warnings] == [True] * skips_fallback
 
 
-@tallystick.workflow
-async def lenient(agent):
-    return await PROGRAM["body"](agent)
 
 
-@pytest.mark.parametrize("fallback", [by_card, by_wire])
-@pytest.mark.parametrize("workflow", [program, lenient])
-@pytest.mark.parametrize("is_retried", [False, True])
-@simulated()
-async def test_a_run_notices_that_a_deploy_replaces_its_fallback(cluster, client, is_retried, workflow, fallback):
-    async def body(agent):
-        try:
-            await declines()
-        except ValueError:
-            await PROGRAM["fallback"]()
-            await (fails_once("mail") if is_retried else agent.receive())
-
-    PROGRAM.update(body=body, fallback=by_card)
-    async with client.worker(workflow):
-        await has_status(run := await client.agent("a").start(workflow), "failed" if is_retried else "waiting")
-    PROGRAM["fallback"] = fallback
-    await (run.retry() if is_retried else client.agent("a").send("go on"))
-    is_stopped = fallback is by_wire and workflow is program
-    async with client.worker(workflow):
-        if is_stopped:
-            assert "by_card" in (await is_held(run)).detail
-            PROGRAM["fallback"] = by_card
-        await run.result(timeout_s=600)
-    pays_twice = fallback is by_wire and not is_stopped
-    assert [each for each in happened if each != "mail"] == ["card"] + ["wire"] * pays_twice
-    assert ["it has happened twice" in each for each in (await run.info()).warnings] == [True] * pays_twice
 
 
 @pytest.mark.parametrize("is_own_error", [True, False])
 @simulated()
-async def test_but_not_if_it_passes_over_the_cleanup_after_its_error(cluster, client, is_own_error):
+async def test_a_retry_may_pass_over_the_cleanup_after_its_error(cluster, client, is_own_error):
     async def body(agent):
         try:
             await (fails_once.__wrapped__ if is_own_error else fails_once)("mail")
@@ -508,87 +393,16 @@ async def test_a_task_that_fails_later_does_not_hide_that_warning(cluster, clien
     assert [sum(error in each for each in warnings) for error in ("ValueError", "ConnectionError")] == [1, 1]
 
 
-@tallystick.step
-async def pays(text, *, effect_key):
-    happened.append(text)
 
 
-@simulated()
-async def test_a_decision_about_one_effect_does_not_allow_another(cluster, client):
-    async def billing():
-        text = await note(PROGRAM["prompt"])
-        await asyncio.sleep(PROGRAM["billing_s"])
-        await pays(f"paid {text}")
-
-    async def support(agent):
-        await agent.receive()
-        await asyncio.sleep(PROGRAM["support_s"])
-        await by_wire()
-
-    PROGRAM.update(body=lambda agent: asyncio.gather(billing(), support(agent)), prompt="old", billing_s=0, support_s=0)
-    async with client.worker(program):
-        await has_status(run := await client.agent("a").start(program), "waiting")
-        PROGRAM.update(prompt="new", billing_s=100, support_s=1)
-        await client.agent("a").send("go")
-        await cluster.sleep(50)
-        assert "by_wire without having asked" in (await is_held(run)).detail
-        PROGRAM.update(billing_s=0, support_s=100)
-        await run.resolve("repeat")
-        await cluster.sleep(50)
-        assert "paid new" not in happened
-        assert (await run.info()).is_held
 
 
-async def mail_ann_and_bob(agent):
-    async def mail(name):
-        await asyncio.sleep(PROGRAM[name])
-        await pays(f"{PROGRAM['prompt']} to {name}")
-
-    if PROGRAM["prompt"] == "old":
-        await mail("ann")
-    await agent.receive()
-    await asyncio.gather(mail("bob"), mail("ann"))
 
 
-async def held_at_bobs_mail(cluster, client, ann_s):
-    """Ann's mail has been sent, and a deploy has changed both texts."""
-    PROGRAM.update(body=mail_ann_and_bob, prompt="old", ann=0)
-    await has_status(run := await client.agent("a").start(program), "waiting")
-    PROGRAM.update(prompt="new", bob=0, ann=ann_s)
-    await client.agent("a").send("go")
-    await cluster.sleep(50)
-    await is_held(run)
-    return run
 
 
-@simulated()
-async def test_a_run_warns_if_keep_may_have_gone_to_the_wrong_task(cluster, client):
-    async with client.worker(program):
-        run = await held_at_bobs_mail(cluster, client, ann_s=100)
-        await run.resolve("keep")
-        await run.result(timeout_s=600)
-    assert happened == ["old to ann", "new to ann"]
-    assert sum("a parallel task now makes a new one" in each for each in (await run.info()).warnings) == 1
 
 
-@pytest.mark.parametrize("bob_s", [0, 100])
-@simulated()
-async def test_a_second_keep_of_the_same_call_needs_its_name_and_replaces_the_first(cluster, client, bob_s):
-    async with client.worker(program):
-        run = await held_at_bobs_mail(cluster, client, ann_s=0.1)
-        PROGRAM.update(bob=100, ann=0)
-        await run.resolve("keep")
-        await cluster.sleep(50)
-        held = await is_held(run)
-        with pytest.raises(tallystick.Invalid, match="name a stored call"):
-            await run.resolve("keep", hold=held.hold)
-        PROGRAM.update(bob=bob_s)
-        await run.resolve("keep", call=re.search(r"keep --call ([^`]+)`", held.detail)[1].strip("'"), hold=held.hold)
-        await cluster.sleep(50)
-        if (info := await run.info()).is_held:  # Bob's task came first, and has no decision any longer.
-            await run.resolve("repeat", hold=info.hold)
-        await run.result(timeout_s=600)
-    assert happened == ["old to ann", "new to bob"]
 
 
 @pytest.mark.parametrize("has_outer_step", [False, True])

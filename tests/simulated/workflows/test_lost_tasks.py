@@ -10,7 +10,7 @@ from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.testing import eventually
 from tests.simulated.workflows.harness import simulated
-from tests.simulated.workflows.test_deploys import is_held, pay, think
+from tests.simulated.workflows.harness import is_held
 
 pytestmark = pytest.mark.slow
 

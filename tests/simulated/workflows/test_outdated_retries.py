@@ -78,12 +78,10 @@ async def test_a_strict_retry_asks_before_it_uses_the_earlier_arguments(cluster,
     assert happened == [paid, "withdrawn"]
 
 
-@pytest.mark.parametrize(("strict", "amount"), [(False, 40), (False, 4000), (True, 4000)])
 @simulated()
-async def test_other_retries_warn_if_the_arguments_have_changed(cluster, client, strict, amount):
-    async with client.worker(refund, strict=strict):
-        run = await failed_and_retried(client, refund, amount=amount)
-        assert ("arguments of its unfinished call" in await warnings_of(run)) == (amount != 4000)
+async def test_a_retry_with_the_same_arguments_asks_nothing(cluster, client):
+    async with client.worker(refund):
+        assert await warnings_of(await failed_and_retried(client, refund)) == ""
     assert happened == [4000, "withdrawn"]
 
 
@@ -183,12 +181,11 @@ async def test_a_strict_retry_is_held_in_a_mutex_that_it_has_given_up(cluster, c
     assert happened == ["withdrawn"] * goes_on
 
 
-@pytest.mark.parametrize(("way", "strict"), [("read", False), ("inside", False), ("no read", True), ("pool", True)])
+@pytest.mark.parametrize("way", ["no read", "pool"])
 @simulated()
-async def test_other_retries_in_a_mutex_warn_if_they_use_an_earlier_outcome(cluster, client, way, strict):
-    async with client.worker(payout, strict=strict):
-        run = await failed_and_retried(client, payout, way)
-        assert ("has given up that mutex" in await warnings_of(run)) == (not strict)
+async def test_a_retry_continues_under_a_limit_that_has_protected_no_outcome(cluster, client, way):
+    async with client.worker(payout):
+        assert await warnings_of(await failed_and_retried(client, payout, way)) == ""
     assert happened == ["withdrawn"]
 
 

@@ -22,7 +22,7 @@ from tests.simulated.workflows.harness import (
     shown_output,
     simulated,
 )
-from tests.simulated.workflows.test_replaced_steps import prompt
+from tests.simulated.workflows.harness import prompt
 
 
 @tallystick.step(backoff=0.1)

@@ -1,0 +1,145 @@
+"""A cancelled replay gets to its cleanup although someone else has a permit or a lease that lies on its way."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_happened, has_status, simulated, waiting_run
+from tests.simulated.workflows.held_runs import changing, code
+from tests.simulated.workflows.versions import (
+    ONE, asks, background_wait, does, guarded, heartbeat, in_group, in_limit, in_step, notes, pay, raises, receives, seq,
+    sleeps, together,
+)
+
+pytestmark = pytest.mark.slow
+
+DAILY = tallystick.Limit("daily-booking", rate=1, per_s=86_400)
+TIMEOUT_S = 30
+PAY, RELEASE = does(pay, 7, "old"), notes("release")
+BOOKED = guarded(asks("Ship it?", id="ship"), RELEASE)
+
+
+@tallystick.workflow
+async def holding(agent):
+    async with agent.limit(ONE), agent.limit(DAILY):
+        await agent.receive()
+
+
+@tallystick.workflow
+async def idle(agent): ...
+
+
+async def behind_holder(client, body, **options):
+    await has_status(await client.agent("holder").start(holding), "waiting")
+    code.body = body
+    return await waiting_run(client, changing, **options)
+
+
+@pytest.mark.parametrize("limit", [ONE, DAILY], ids=["concurrency", "rate"])
+@pytest.mark.parametrize(("how", "has_waited"), [("cancel", False), ("cancel", True), ("interrupt", True), ("timeout", True)])
+@simulated()
+async def test_an_added_limit_does_not_delay_the_cleanup(cluster, client, limit, how, has_waited):
+    async with client.worker(changing, holding, idle):
+        run = await behind_holder(client, seq(PAY, BOOKED), timeout=TIMEOUT_S)
+        code.body = in_limit(seq(PAY, BOOKED), limit)
+        if has_waited:
+            await client.answer("ship", value=True)
+            await cluster.sleep(5)
+        if how != "timeout":
+            await (run.cancel() if how == "cancel" else client.agent("a").start(idle, if_busy="interrupt"))
+        await has_status(run, "cancelled")
+    assert happened == ["pay 7 old", "release"]
+
+
+@simulated()
+async def test_each_task_enters_its_added_limit(cluster, client):
+    tasks = [guarded(seq(sleeps(0.1 * number, key=name), asks(name)), notes(name)) for number, name in enumerate("abc")]
+    async with client.worker(changing, holding):
+        run = await behind_holder(client, in_group(*tasks))
+        code.body = in_group(*map(in_limit, tasks))
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert sorted(happened) == ["a", "b", "c"]
+
+
+@simulated()
+async def test_a_cleanup_with_tasks_and_waits_needs_no_added_permit(cluster, client):
+    booked = guarded(asks("Ship it?"), seq(sleeps(5), together(RELEASE, PAY)))
+    async with client.worker(changing, holding):
+        run = await behind_holder(client, in_group(receives, booked))
+        code.body = in_group(receives, in_limit(booked))
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert sorted(happened) == ["pay 7 old", "release"]
+
+
+@simulated()
+async def test_a_limited_cleanup_still_waits_for_its_permit(cluster, client):
+    booked = guarded(receives, in_step(RELEASE, limit=ONE))
+    async with client.worker(changing, holding):
+        run = await behind_holder(client, booked)
+        code.body = in_limit(booked)
+        await run.cancel()
+        await cluster.sleep(60)
+        assert (await run.status(), happened) == ("waiting", [])
+        await client.agent("holder").send("leave")
+        await has_happened("release")
+
+
+@pytest.mark.parametrize("before", [background_wait, heartbeat])
+@simulated()
+async def test_unchanged_code_gets_its_cancel_at_the_limit_for_which_it_waits(cluster, client, before):
+    async with client.worker(changing, holding):
+        run = await behind_holder(client, seq(before, in_limit(BOOKED)))
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert happened == []
+
+
+@simulated()
+async def test_a_retried_run_that_waits_for_its_permit_is_cancelled_there(cluster, client):
+    code.body = in_limit(raises)
+    async with client.worker(changing, holding):
+        await has_status(run := await client.agent("a").start(changing), "failed")
+        await has_status(await client.agent("holder").start(holding), "waiting")
+        code.body = in_limit(seq(PAY, BOOKED))
+        await run.retry()
+        await has_status(run, "waiting")
+        await run.cancel()
+        await cluster.sleep(10)
+        await client.agent("holder").send("leave")
+        await has_status(run, "cancelled")
+    assert "pay 7 old" not in happened
+
+
+async def takes_lease(agent):
+    async with agent.client.agent("shop").lease(wait_s=1000):
+        pass
+
+
+@simulated()
+async def test_a_replay_waits_for_a_lease_on_the_way_to_its_cleanup(cluster, client):
+    code.body = seq(takes_lease, BOOKED)
+    async with client.worker(changing):
+        run = await waiting_run(client, changing)
+        async with client.agent("shop").lease():
+            await run.cancel()
+            await cluster.sleep(90)
+        await has_status(run, "cancelled")
+    assert happened == ["release"]
+
+
+@pytest.mark.parametrize("sleep_s", [0, 5])
+@simulated()
+async def test_a_first_wait_for_a_lease_is_cancelled_at_once(cluster, client, sleep_s):
+    code.body = seq(sleeps(sleep_s), takes_lease, BOOKED)
+    async with client.agent("shop").lease(), client.worker(changing):
+        run = await client.agent("a").start(changing)
+        await cluster.sleep(10)
+        await run.cancel()
+        async with asyncio.timeout(15):
+            await has_status(run, "cancelled")
+    assert happened == []
