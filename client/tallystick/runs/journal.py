@@ -38,9 +38,11 @@ from tallystick.runs.divergence import Difference
 from tallystick.runs.earlier_releases import UNRECORDED, EarlierRelease
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
 from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, TURN_KEY, stored_label
+from tallystick.runs.labels import OVERWRITES
 from tallystick.runs.notes import BEGUN, COUNTED, CUT, DECIDED, OPENED, PATCH, Note
 from tallystick.runs.origin import OWN_ERROR, Origin
 from tallystick.runs.retries.failures import Failure
+from tallystick.runs.retries.skipped_work import is_granted
 from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
 from tallystick.runs.tracebacks import described
 
@@ -183,7 +185,7 @@ class Journal:
     def _add_spare(self, cursor: Cursor, call: StoredCall, *, is_harmless: bool) -> None:
         """A call that has failed, was cut off or has handled an error may be replaced, unless it is an effect."""
         is_effect = call.origin.effect or self._replay.reads_key(call.label) or self._history.in_scope(call.id)
-        if is_effect or not is_harmless:
+        if (is_effect and call.label not in OVERWRITES) or not is_harmless:
             cursor.spare[call.label].append(call)
 
     def make_spare(self, scope: Scope, first_seq: float, last_seq: float, *, is_harmless: bool = False) -> None:
@@ -264,7 +266,7 @@ class Journal:
         """Return the spare calls that a new one may repeat in another form."""
         if not (call.does_work and (spares := cursor.spare.get(label := stored_label(call.label)))):
             return []
-        if self._history.find(call.name):
+        if self._history.find(call.name) or is_granted(call):
             return []
         cursor.spare[label] = spares = [each for each in spares if each.id not in call.caller.scope.asked]
         names_item = bool(call.once_per or (call.step and call.step.step.identified_by and not _begins_turn(call.step)))

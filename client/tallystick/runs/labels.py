@@ -12,6 +12,9 @@ if TYPE_CHECKING:
 ADDRESSED: Final = ("agent.start", "agent.send", "agent.run")
 """The calls that act on another agent."""
 
+OVERWRITES: Final = ("agent.save", "agent.update")
+"""The writes that only set values, so that a later one replaces an earlier one instead of adding to it."""
+
 APPROVAL: Final = "approval/"
 """The first part of the label of the question that precedes a tool call."""
 

@@ -94,6 +94,7 @@ class CallOrder:
     def _refusal(self, call: Call, remedy: str = "") -> Invalid:
         """The run may be suspended before the error ends it, so a warning shows it, and keeps it for the replay."""
         run, problem = call.caller.scope.run, swap_problem(call, remedy)
+        call.caller.scope.record_call(_next_name(call))  # In a replay, the rival that has made it is refused too.
         run.replay.notes.warn(problem, _refusal_key(call))
         write_notes_beside(run)
         return Invalid(problem)
@@ -107,10 +108,14 @@ class CallOrder:
 
 def _may_refuse(call: Call) -> bool:
     """A new question or effect is refused, unless that may be a cleanup."""
-    scope, replay = call.caller.scope, call.caller.scope.run.replay
-    name = call_name(replay.run_name, call.label, call.digest, scope.counts.lowest_free(call.digest))
+    replay = call.caller.scope.run.replay
     matters = call.label == ASK or replay.is_effect(call)
-    return matters and call.caller.handling is None and not replay.stored.find(name)
+    return matters and call.caller.handling is None and not replay.stored.find(_next_name(call))
+
+
+def _next_name(call: Call) -> str:
+    scope = call.caller.scope
+    return call_name(scope.run.replay.run_name, call.label, call.digest, scope.counts.lowest_free(call.digest))
 
 
 def _refusal_key(call: Call) -> str:

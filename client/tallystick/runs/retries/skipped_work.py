@@ -197,6 +197,11 @@ def id_of(digest: str, count: int) -> str:
     return f"{digest}:{count}"
 
 
+def is_granted(call: Call) -> bool:
+    """Return whether a person has said that a call is new, although an equal one is stored for later work."""
+    return call.count > _COUNTS_IN_TASKS
+
+
 def is_only_counted(call: Call) -> bool:
     """Return whether nothing but its count distinguishes a call from others that may mean something else."""
     scope = call.caller.scope
