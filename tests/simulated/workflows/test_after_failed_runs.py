@@ -96,8 +96,6 @@ async def pays(agent, amount):
     await pay(7, amount)
 
 
-
-
 async def question_of(client, run):
     await has_status(run, "waiting")
     (question,) = [each async for each in client.questions()]

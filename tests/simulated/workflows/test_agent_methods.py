@@ -7,7 +7,20 @@ RECORD_THEMSELVES = {
     *("claim", "wait_for"),
     *("edit_context", "read_context"),
     *("limit", "results"),
-    *("ask", "first", "now", "patched", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule"),
+    *(
+        "ask",
+        "first",
+        "now",
+        "patched",
+        "random_id",
+        "receive",
+        "run",
+        "schedule",
+        "send",
+        "sleep",
+        "start",
+        "unschedule",
+    ),
 }
 CALL_WRAPPED_METHODS = {"get_state", "history", "rehydrate", "rehydrate_as"}
 STORE_NOTHING = {

@@ -15,13 +15,8 @@ SWAP = "could swap their results"
 PROGRAM = {}
 
 
-@tallystick.workflow(strict=True)
-async def strict(agent):
-    await PROGRAM["body"](agent)
-
-
 @tallystick.workflow
-async def lenient(agent):
+async def workflow(agent):
     await PROGRAM["body"](agent)
 
 
@@ -38,7 +33,7 @@ class Account:
         happened.append(self.name)
 
 
-async def swap_warnings(client, workflow, body, status):
+async def swap_warnings(client, body, status):
     PROGRAM["body"] = body
     async with client.worker(workflow):
         await has_status(run := await client.agent("a").start(workflow, id="run"), status)
@@ -83,7 +78,7 @@ async def test_a_strict_run_refuses_an_equal_effect_whose_turn_is_left_to_chance
         return BY_CHANCE[shape](Account("ann").charge, Account("bob").charge)
 
     of_unfinished_task = [False] * (shape == "started later")
-    assert (await swap_warnings(client, strict, body, "failed"), happened) == ([True, *of_unfinished_task], ["ann"])
+    assert (await swap_warnings(client, body, "failed"), happened) == ([True, *of_unfinished_task], ["ann"])
 
 
 @pytest.mark.parametrize("delay_s", [0, 1])
@@ -97,17 +92,16 @@ async def test_the_same_holds_inside_a_step(cluster, client, delay_s):
     async def bill_all():
         await asyncio.gather(bill("ann"), bill("bob"))
 
-    warnings = await swap_warnings(client, strict, lambda _agent: bill_all(), "failed" if delay_s else "done")
+    warnings = await swap_warnings(client, lambda _agent: bill_all(), "failed" if delay_s else "done")
     assert (warnings, len({"ann", "bob"}.intersection(happened))) == (([True], 1) if delay_s else ([], 2))
 
 
-@pytest.mark.parametrize(("workflow", "method"), [(lenient, "charge"), (strict, "balance")])
 @simulated()
-async def test_other_runs_and_other_steps_get_a_warning(cluster, client, workflow, method):
+async def test_other_steps_get_a_warning(cluster, client):
     def body(_agent):
-        return BY_CHANCE["timers"](*(getattr(Account(name), method) for name in ("ann", "bob")))
+        return BY_CHANCE["timers"](Account("ann").balance, Account("bob").balance)
 
-    assert (await swap_warnings(client, workflow, body, "done"), happened) == ([True], ["ann", "bob"])
+    assert (await swap_warnings(client, body, "done"), happened) == ([True], ["ann", "bob"])
 
 
 @simulated()
@@ -124,20 +118,7 @@ async def test_so_does_a_cleanup(cluster, client):
     def body(_agent):
         return BY_CHANCE["timers"](lambda: undo("ann"), lambda: undo("bob"))
 
-    assert (await swap_warnings(client, strict, body, "done"), happened) == ([True], ["ann", "bob"])
-
-
-@simulated()
-async def test_a_run_that_becomes_strict_keeps_the_effects_that_it_has_made(cluster, client):
-    async def body(agent):
-        await BY_CHANCE["timers"](Account("ann").charge, Account("bob").charge)
-        await agent.receive()
-
-    assert await swap_warnings(client, lenient, body, "waiting") == [True]
-    async with client.worker(lenient, strict=True):
-        await client.agent("a").send("go")
-        await has_status(client.agent("a").get_run("run"), "done")
-    assert happened == ["ann", "bob"]
+    assert (await swap_warnings(client, body, "done"), happened) == ([True], ["ann", "bob"])
 
 
 async def one_after_the_other(agent, ann, bob):
@@ -168,7 +149,7 @@ async def test_equal_effects_in_a_fixed_order_are_made(cluster, client, shape):
     def body(agent):
         return shape(agent, Account("ann").charge, Account("bob").charge)
 
-    assert (await swap_warnings(client, strict, body, "done"), happened) == ([], ["ann", "bob"])
+    assert (await swap_warnings(client, body, "done"), happened) == ([], ["ann", "bob"])
 
 
 @pytest.mark.parametrize("has_ids", [True, False])
@@ -177,7 +158,7 @@ async def test_equal_questions_need_ids(cluster, client, has_ids):
     def body(agent):
         return BY_CHANCE["timers"](*(lambda n=n: agent.ask("Pay?", id=n if has_ids else None) for n in ("ann", "bob")))
 
-    warnings = await swap_warnings(client, strict, body, "waiting" if has_ids else "failed")
+    warnings = await swap_warnings(client, body, "waiting" if has_ids else "failed")
     assert warnings == [True] * (not has_ids)
 
 
@@ -196,7 +177,7 @@ async def test_a_replay_does_not_give_the_refused_task_the_outcome_of_its_rival(
         tasks = after(ann_s, lambda: pay("ann")), after(bob_s, lambda: pay("bob"))
         raise ExceptionGroup("refused", [*filter(None, await asyncio.gather(*tasks, return_exceptions=True))])
 
-    assert (await swap_warnings(client, strict, body, "failed"), orders, happened) == ([True], [], [])
+    assert (await swap_warnings(client, body, "failed"), orders, happened) == ([True], [], [])
 
 
 @pytest.mark.parametrize("is_open", [True, False])
@@ -210,7 +191,7 @@ async def test_the_replay_of_a_race_warns_unless_its_winner_is_stored(cluster, c
         await agent.first(ann=contest("ann", 1), bob=contest("bob", 1.5))
         await agent.sleep(10)
 
-    assert (await swap_warnings(client, strict, body, "done"), happened) == ([True] * is_open, ["ann", "bob"])
+    assert (await swap_warnings(client, body, "done"), happened) == ([True] * is_open, ["ann", "bob"])
 
 
 async def continue_plain_run(client, body):

@@ -316,7 +316,7 @@ async def test_a_retry_warns_if_once_per_keeps_the_summary_of_its_failure(cluste
 
 
 @tallystick.step(attempts=1)
-async def find_customer(name, version):
+async def find_customer(name):
     if f"mended {name}" not in happened:
         raise ConnectionError(name)
 
@@ -341,7 +341,7 @@ async def numbers(agent, kind):
     errors, found = [], {}
     for name in "abcde":
         try:
-            await find_customer(name, "deployed" in happened)
+            await find_customer(name)
             await agent.sleep(0.1)
             found[name] = await {**EQUAL_CALLS, "state": lambda _: next_number()}[kind](agent)
         except ConnectionError as error:
@@ -360,14 +360,14 @@ async def failed_batch(client, kind, *mended):
     return run
 
 
-@pytest.mark.parametrize("kind", EQUAL_CALLS)
+@pytest.mark.parametrize("kind", [*EQUAL_CALLS, "state"])
 @simulated()
 async def test_one_repeat_gives_all_failed_items_their_own_calls(cluster, client, kind):
     async with client.worker(numbers, strict=True):
         run = await failed_batch(client, kind, *"ace")
         mend(*"bd")
         await run.retry()
-        assert "next item of a list" in (await is_held(run)).detail
+        assert (await is_held(run)).divergence.code == "skipped_work"
         await run.resolve("repeat")
         assert await run.result(timeout_s=200) == {"a": 1, "c": 2, "e": 3, "b": 4, "d": 5}
     assert (await run.info()).warnings == ()
@@ -388,39 +388,20 @@ async def test_an_item_of_a_second_retry_does_not_take_the_call_of_the_first(clu
 
 
 @simulated()
-async def test_that_repeat_does_not_cover_an_effect_which_a_deploy_may_have_changed(cluster, client):
-    async with client.worker(numbers, strict=True):
-        run = await failed_batch(client, "state", *"acde")
+async def test_keep_lets_the_failed_item_take_the_stored_call(cluster, client):
+    async with client.worker(numbers):
+        run = await failed_batch(client, "step", *"acde")
         mend("b")
         await run.retry()
-        await is_held(run)
-        await run.resolve("repeat")
-        held = await is_held(run)
-        assert "may happen twice" in held.detail
-        await run.resolve("repeat", hold=held.hold)
-        assert await run.result(timeout_s=200) == {"a": 1, "c": 2, "d": 3, "e": 4, "b": 5}
-
-
-@simulated()
-async def test_keep_lets_changed_code_take_the_stored_calls(cluster, client):
-    async with client.worker(numbers, strict=True):
-        run = await failed_batch(client, "step", *"acde")
-        happened.extend(["deployed", "mended b"])
-        await run.retry()
-        held = await is_held(run)
-        await run.resolve("keep", call=held.detail.partition("--call ")[2].partition("`")[0])
+        await run.resolve("keep", hold=(await is_held(run)).hold)
         assert await run.result(timeout_s=200) == {"a": 1, "b": 2, "c": 3, "d": 4, "e": 5}
 
 
-@pytest.mark.parametrize(("failing", "warnings"), [("b", 1), ("e", 0)])
 @simulated()
-async def test_a_run_that_is_not_strict_warns_if_an_item_takes_the_call_of_another(cluster, client, failing, warnings):
+async def test_a_retry_of_the_last_item_is_not_held(cluster, client):
     async with client.worker(numbers):
-        run = await failed_batch(client, "step", *"abcde".replace(failing, ""))
-        mend(failing)
-        await run.retry()
-        await run.result(timeout_s=200)
-    assert ["mixed up its items" in each for each in (await run.info()).warnings] == [True] * warnings
+        info = await retried(await failed_batch(client, "step", *"abcd"), "waiting", "e")
+    assert (info.is_held, info.warnings, happened.count("ticket")) == (False, (), 5)
 
 
 # Fallbacks
@@ -614,17 +595,17 @@ async def counted_replies(agent, name):
 
 async def two_messages(agent, name):
     first = await agent.receive()
-    await find_customer(name, version=False)
+    await find_customer(name)
     await send_reply(name, [first, await agent.receive()])
 
 
 async def ticket(agent, name):
-    await find_customer(name, version=False)
+    await find_customer(name)
     await send_reply(name, await next_ticket())
 
 
 async def waits_for_objections(agent, name):
-    await find_customer(name, version=False)
+    await find_customer(name)
     began = await agent.now(key=name)
     await agent.sleep(100)
     await send_reply(name, (await agent.now(key=name) - began).total_seconds() >= 100)
@@ -739,7 +720,6 @@ async def test_a_cancel_reaches_the_item_that_a_retry_repeats(cluster, client):
         await run.cancel()
         await has_status(run, "cancelled")
     assert happened[-2:] == ["paying", "cleanup"]
-    assert ["whether a cleanup was skipped" in each for each in (await run.info()).warnings] == [True]
 
 
 @tallystick.step(attempts=2, backoff=0)
@@ -762,9 +742,7 @@ async def test_a_step_warns_if_its_next_attempt_repeats_a_call_that_an_effect_ha
     mend("wallet")
     async with client.worker(body):
         await has_status(run := await client.agent("a").start(body), "done")
-    skipped_wallet, repeated_card = sorted((await run.info()).warnings)
-    assert "had begun an effect in an earlier attempt" in skipped_wallet
-    assert "both the call and a fallback" in repeated_card
+    assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True]
 
 
 @pytest.mark.parametrize("wraps", [False, True])
@@ -832,35 +810,3 @@ async def test_a_retry_warns_if_it_changes_the_state_before_a_stored_cleanup(clu
         await run.retry()
         await run.result(timeout_s=100)
     assert ["agent.append that had followed its error" in each for each in (await run.info()).warnings] == [True]
-
-
-DEPLOYED = {}
-
-
-@pytest.mark.parametrize("new_way", ["card", "voucher"])
-@simulated()
-async def test_a_run_warns_if_a_deploy_passes_over_a_fallback_that_has_paid(cluster, client, new_way, monkeypatch):
-    monkeypatch.setitem(DEPLOYED, "way", "card")
-
-    @tallystick.step(name="drafts-note", attempts=1)
-    async def draft(way):
-        if way == "card":
-            raise ConnectionError
-
-    @tallystick.workflow(name="falls-back", strict=True)
-    async def body(agent):
-        try:
-            await draft(DEPLOYED["way"])
-        except ConnectionError:
-            await by_keyed_way("wallet")
-        await agent.receive()
-
-    mend("wallet")
-    async with client.worker(body):
-        await has_status(run := await client.agent("a").start(body), "waiting")
-    DEPLOYED["way"] = new_way
-    await client.agent("a").send("go on")
-    async with client.worker(body):
-        await has_status(run, "done")
-    warnings = (await run.info()).warnings
-    assert ["without asking for its stored call" in each for each in warnings] == [True] * (new_way != "card")

@@ -11,7 +11,15 @@ import tallystick
 from tallystick import RunCancelled
 from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.execution import Execution
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    is_held,
+    killed_afterwards,
+    note,
+    simulated,
+)
 
 
 @tallystick.workflow
@@ -283,9 +291,12 @@ async def erratic(agent):
 
 @pytest.mark.slow
 @simulated()
-async def test_a_run_that_has_cleaned_up_and_misses_that_place_later_is_not_done(cluster, client, caplog):
-    assert await cancelled_after(client, 1, erratic) == "cancelled"
-    assert "did not come back to the place" in caplog.text
+async def test_a_run_that_has_cleaned_up_and_misses_that_place_later_is_held(cluster, client):
+    async with client.worker(erratic):
+        run = await client.agent("a").start(erratic)
+        await asyncio.sleep(1)
+        await run.cancel()
+        assert (await is_held(run)).divergence.code == "missing_call"
 
 
 @tallystick.step

@@ -10,8 +10,22 @@ import tallystick
 from tests.simulated.workflows.harness import happened, has_happened, has_status, simulated, waiting_run
 from tests.simulated.workflows.held_runs import changing, code
 from tests.simulated.workflows.versions import (
-    ONE, asks, background_wait, does, guarded, heartbeat, in_group, in_limit, in_step, notes, pay, raises, receives, seq,
-    sleeps, together,
+    ONE,
+    asks,
+    background_wait,
+    does,
+    guarded,
+    heartbeat,
+    in_group,
+    in_limit,
+    in_step,
+    notes,
+    pay,
+    raises,
+    receives,
+    seq,
+    sleeps,
+    together,
 )
 
 pytestmark = pytest.mark.slow
@@ -39,7 +53,9 @@ async def behind_holder(client, body, **options):
 
 
 @pytest.mark.parametrize("limit", [ONE, DAILY], ids=["concurrency", "rate"])
-@pytest.mark.parametrize(("how", "has_waited"), [("cancel", False), ("cancel", True), ("interrupt", True), ("timeout", True)])
+@pytest.mark.parametrize(
+    ("how", "has_waited"), [("cancel", False), ("cancel", True), ("interrupt", True), ("timeout", True)]
+)
 @simulated()
 async def test_an_added_limit_does_not_delay_the_cleanup(cluster, client, limit, how, has_waited):
     async with client.worker(changing, holding, idle):

@@ -19,10 +19,49 @@ from tests.simulated.workflows import versions
 from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, poll, simulated
 from tests.simulated.workflows.held_runs import changing, code
 from tests.simulated.workflows.versions import (
-    asks, behind_semaphore, cancels_task, child, counted_pay, cut_off, dataclass_with, declined, does, drafts_and_pays,
-    guarded, handled, idles, in_attempts, in_group, in_limit, in_race, in_step, model_with, named, notes, nothing, only_version,
-    outage, patched, pay, pay_by_order, plain_child, raises, reads_key, receives, remember, runs_child, seq, sleeps,
-    slow_read, starts_child, stuck, think, thinking, together, work, world,
+    asks,
+    behind_semaphore,
+    cancels_task,
+    child,
+    counted_pay,
+    cut_off,
+    dataclass_with,
+    declined,
+    does,
+    drafts_and_pays,
+    guarded,
+    handled,
+    idles,
+    in_attempts,
+    in_group,
+    in_limit,
+    in_race,
+    in_step,
+    model_with,
+    named,
+    notes,
+    nothing,
+    only_version,
+    outage,
+    patched,
+    pay,
+    pay_by_order,
+    plain_child,
+    raises,
+    reads_key,
+    receives,
+    remember,
+    runs_child,
+    seq,
+    sleeps,
+    slow_read,
+    starts_child,
+    stuck,
+    think,
+    thinking,
+    together,
+    work,
+    world,
 )
 
 ARGUMENTS, NEW, MISSING, RENAMED = "changed_arguments", "new_call", "missing_call", "renamed_step"
@@ -191,7 +230,10 @@ UNDECLARED = {
     "the agent of a child": Row(starts_child(7, "old"), starts_child(7, "old", name="c"), [ARGUMENTS], PAID),
     "a child gets an id": Row(starts_child(7, "old"), starts_child(7, "old", id="c"), [ARGUMENTS], PAID),
     "the input of an unfinished plain child": Row(
-        runs_child(plain_child, "slow", "old"), runs_child(plain_child, "slow", "new"), [ARGUMENTS], "pay slow old",
+        runs_child(plain_child, "slow", "old"),
+        runs_child(plain_child, "slow", "new"),
+        [ARGUMENTS],
+        "pay slow old",
         run=is_killed,
     ),
     "the name in agent.step": Row(named("old"), named("new"), [ARGUMENTS], "step old"),
@@ -204,8 +246,10 @@ UNDECLARED = {
         only_version(name="charge", once_per="order"), only_version(name="charge"), [ARGUMENTS], PAID
     ),
     "once_per names more arguments": Row(
-        only_version(name="charge", once_per="order"), only_version(name="charge", once_per=["order", "text"]),
-        [ARGUMENTS], PAID,
+        only_version(name="charge", once_per="order"),
+        only_version(name="charge", once_per=["order", "text"]),
+        [ARGUMENTS],
+        PAID,
     ),
     "a step is added": Row(PAY, seq(CHECK, PAY), [NEW], PAID),
     "a step is added before the open wait": Row(PAY, seq(PAY, CHECK), [NEW], PAID),
@@ -229,8 +273,11 @@ UNDECLARED = {
     "a handler catches the hold": Row(PAY, handled(PAY_NEW, CHECK), [ARGUMENTS], PAID),
     "a timeout surrounds the hold": Row(PAY, cut_off(PAY_NEW), [ARGUMENTS], PAID),
     "a call in a race": Row(
-        in_race(reply=seq(PAY, receives), late=sleeps(1000)), in_race(reply=seq(PAY_NEW, receives), late=sleeps(1000)),
-        [ARGUMENTS], PAID, result="reply",
+        in_race(reply=seq(PAY, receives), late=sleeps(1000)),
+        in_race(reply=seq(PAY_NEW, receives), late=sleeps(1000)),
+        [ARGUMENTS],
+        PAID,
+        result="reply",
     ),
     "a field gets another default": Row(
         in_step(PAY, dataclass_with(size=1)), in_step(PAY, dataclass_with(size=2)), [ARGUMENTS], PAID
@@ -266,11 +313,17 @@ DECLARED = {
     "identified_by is removed with a change": Row(does(pay_by_order, 7, "old"), PAY_NEW, [ARGUMENTS], PAID),
     "identified_by and another item": Row(PAY, does(pay_by_order, 8, "old"), [ARGUMENTS], PAID),
     "identified_by and a new item": Row(
-        seq(pays(pay, "old", 7), receives), seq(pays(pay_by_order, "new", 7), receives, does(pay_by_order, 8, "new")),
-        [], f"{PAID}, pay 8 new",
+        seq(pays(pay, "old", 7), receives),
+        seq(pays(pay_by_order, "new", 7), receives, does(pay_by_order, 8, "new")),
+        [],
+        f"{PAID}, pay 8 new",
     ),
     "identified_by and an unfinished call": Row(
-        does(pay_by_order, "slow", "old"), does(pay_by_order, "slow", "new"), [], "pay slow old", result="old",
+        does(pay_by_order, "slow", "old"),
+        does(pay_by_order, "slow", "new"),
+        [],
+        "pay slow old",
+        result="old",
         run=is_killed,
     ),
     "identified_by comes for an unfinished call": Row(
@@ -279,7 +332,9 @@ DECLARED = {
     "identified_by and equal parallel calls": Row(
         together(does(pay_by_order, 7, "a"), does(pay_by_order, 7, "b")),
         together(does(pay_by_order, 7, "b"), does(pay_by_order, 7, "a")),
-        [], "pay 7 a, pay 7 b", result=["b", "a"],
+        [],
+        "pay 7 a, pay 7 b",
+        result=["b", "a"],
     ),
     "counted calls": Row(
         pays(counted_pay, "old", 7, 8), pays(counted_pay, "new", 7, 8), [], f"{PAID}, pay 8 old", result=["old", "old"]
@@ -290,7 +345,8 @@ DECLARED = {
     "counted calls continue after a wait": Row(
         seq(does(counted_pay, 7, "old"), receives, does(counted_pay, 8, "old")),
         seq(does(counted_pay, 7, "new"), receives, does(counted_pay, 8, "new")),
-        [], f"{PAID}, pay 8 new",
+        [],
+        f"{PAID}, pay 8 new",
     ),
     "counted calls in another order": Row(
         pays(counted_pay, "old", 7, 8), pays(counted_pay, "old", 8, 7), [MISSING], f"{PAID}, pay 8 old"
@@ -310,7 +366,10 @@ DECLARED = {
         drafts_and_pays("old"), drafts_and_pays("old", thinking(tallystick.model_call)), [], f"think old, {PAID}"
     ),
     "step becomes model_call with a new prompt": Row(
-        approves("old"), seq(does(ASKS_MODEL, "new"), asks("Pay?"), PAY), [], f"think old, {PAID}",
+        approves("old"),
+        seq(does(ASKS_MODEL, "new"), asks("Pay?"), PAY),
+        [],
+        f"think old, {PAID}",
         result=["old", True, "old"],
     ),
     "model_call without identified_by": Row(
@@ -327,8 +386,10 @@ DECLARED = {
         together(PAY, PAY_8), together(seq(patched(CHECK), PAY), seq(patched(CHECK), PAY_8)), [], f"{PAID}, pay 8 old"
     ),
     "patched in a task that is ahead": Row(
-        together(seq(sleeps(100), PAY_8), PAY), together(seq(sleeps(100), patched(CHECK), PAY_8), PAY),
-        [], f"{PAID}, check, pay 8 old",
+        together(seq(sleeps(100), PAY_8), PAY),
+        together(seq(sleeps(100), patched(CHECK), PAY_8), PAY),
+        [],
+        f"{PAID}, check, pay 8 old",
     ),
     "two patches": Row(PAY, seq(patched(CHECK), patched(RELEASE, name="other"), PAY), [], PAID),
     "patched guards the wrong call": Row(PAY, seq(patched(CHECK), PAY_NEW), [ARGUMENTS], PAID),
@@ -342,7 +403,10 @@ DECLARED = {
         BOOKED, guarded(receives, seq(patched(CHECK), RELEASE)), [], "check, release", run=is_cancelled
     ),
     "patched inside a step": Row(
-        in_step(seq(PAY, STUCK)), in_step(seq(patched(CHECK), PAY, STUCK, patched(RELEASE))), [], f"{PAID}, release",
+        in_step(seq(PAY, STUCK)),
+        in_step(seq(patched(CHECK), PAY, STUCK, patched(RELEASE))),
+        [],
+        f"{PAID}, release",
         run=is_killed,
     ),
     "patched stays": same(rounds(patched(CHECK)), "check, pay 1 old, check, pay 2 old, check, pay 3 old"),
@@ -354,19 +418,31 @@ DECLARED = {
 }
 
 DECIDED = {
-    "keep": Row(drafts_and_pays("old"), drafts_and_pays("new"), [(ARGUMENTS, "keep")], f"think old, {PAID}", result="old"),
+    "keep": Row(
+        drafts_and_pays("old"), drafts_and_pays("new"), [(ARGUMENTS, "keep")], f"think old, {PAID}", result="old"
+    ),
     "keep pays the approved draft": Row(approves("old"), approves("new"), [(ARGUMENTS, "keep")], f"think old, {PAID}"),
     "keep leaves each item its result": Row(
-        seq(does(pay, 7, "a"), does(pay, 8, "b")), pays(pay, "new", 7, 8), [(ARGUMENTS, "keep")], "pay 7 a, pay 8 b",
+        seq(does(pay, 7, "a"), does(pay, 8, "b")),
+        pays(pay, "new", 7, 8),
+        [(ARGUMENTS, "keep")],
+        "pay 7 a, pay 8 b",
         result=["a", "b"],
     ),
     "keep lets later calls have the new argument": Row(
-        seq(PAY, receives, PAY_8), seq(PAY_NEW, receives, does(pay, 8, "new")), [(ARGUMENTS, "keep")],
+        seq(PAY, receives, PAY_8),
+        seq(PAY_NEW, receives, does(pay, 8, "new")),
+        [(ARGUMENTS, "keep")],
         f"{PAID}, pay 8 new",
     ),
-    "keep uses the key of an unfinished call": Row(SLOW, SLOW_NEW, [(ARGUMENTS, "keep")], "pay slow old", run=is_killed),
+    "keep uses the key of an unfinished call": Row(
+        SLOW, SLOW_NEW, [(ARGUMENTS, "keep")], "pay slow old", run=is_killed
+    ),
     "keep uses the key that a step has read": Row(
-        does(reads_key, "slow", "old"), does(reads_key, "slow", "new"), [(ARGUMENTS, "keep")], "pay slow old",
+        does(reads_key, "slow", "old"),
+        does(reads_key, "slow", "new"),
+        [(ARGUMENTS, "keep")],
+        "pay slow old",
         run=is_killed,
     ),
     "keep for an argument that differs in each replay": Row(
@@ -385,15 +461,20 @@ DECIDED = {
     ),
     "repeat": Row(PAY, PAY_NEW, [(ARGUMENTS, "repeat")], f"{PAID}, pay 7 new", result="new"),
     "repeat outlasts later replays": Row(
-        seq(PAY, sleeps(100), sleeps(200)), seq(PAY_NEW, sleeps(100), sleeps(200)), [(ARGUMENTS, "repeat")],
+        seq(PAY, sleeps(100), sleeps(200)),
+        seq(PAY_NEW, sleeps(100), sleeps(200)),
+        [(ARGUMENTS, "repeat")],
         f"{PAID}, pay 7 new",
     ),
     "repeat gives an unfinished call a new key": Row(
         SLOW, SLOW_NEW, [(ARGUMENTS, "repeat")], "pay slow old, pay slow new", run=is_killed
     ),
     "repeat passes only one difference": Row(
-        drafts_and_pays("old"), drafts_and_pays("new"), [(ARGUMENTS, "repeat"), (ARGUMENTS, "keep")],
-        f"think old, {PAID}, think new", result="old",
+        drafts_and_pays("old"),
+        drafts_and_pays("new"),
+        [(ARGUMENTS, "repeat"), (ARGUMENTS, "keep")],
+        f"think old, {PAID}, think new",
+        result="old",
     ),
     "repeat makes an added call": Row(PAY, seq(CHECK, PAY), [(NEW, "repeat")], f"{PAID}, check"),
     "repeat makes an added call in a loop": Row(
@@ -406,8 +487,11 @@ DECIDED = {
     "repeat drops a removed call": Row(seq(CHECK, PAY), PAY, [(MISSING, "repeat")], f"check, {PAID}"),
     "repeat replaces a step": Row(PAY, CHECK, [(NEW, "repeat"), (MISSING, "repeat")], f"{PAID}, check"),
     "repeat begins another plain child": Row(
-        runs_child(plain_child, "slow", "old"), runs_child(plain_child, "slow", "new"), [(ARGUMENTS, "repeat")],
-        "pay slow old, pay slow new", run=is_killed,
+        runs_child(plain_child, "slow", "old"),
+        runs_child(plain_child, "slow", "new"),
+        [(ARGUMENTS, "repeat")],
+        "pay slow old, pay slow new",
+        run=is_killed,
     ),
 }
 
@@ -420,18 +504,27 @@ NESTED = {
         "repeat": (PAY, PAY_NEW, [(ARGUMENTS, "repeat")], f"{PAID}, pay 7 new"),
         "a step is added": (PAY, seq(CHECK, PAY), [NEW], PAID),
         "a step is removed": (seq(CHECK, PAY), PAY, [MISSING], f"check, {PAID}"),
-        "the code raises": (PAY, raises, [ERROR], PAID),
         "two levels down": (in_step(SLOW, 2), in_step(SLOW_NEW, 2), [ARGUMENTS], "pay slow old"),
         "the inside of a finished step": (in_step(PAY, 2), in_step(PAY_NEW, 2), [], PAID),
     }.items()
 } | {
+    "the step fails early": Row(
+        in_step(seq(PAY, STUCK)), handled(in_step(raises, attempts=1), CHECK), [], f"{PAID}, check", run=is_killed
+    ),
     "the step returns early": Row(in_step(seq(PAY, STUCK)), in_step(nothing), [MISSING], PAID, run=is_killed),
-    "the step's own argument": Row(in_step(SLOW, "old"), in_step(SLOW, "new"), [ARGUMENTS], "pay slow old", run=is_killed),
+    "the step's own argument": Row(
+        in_step(SLOW, "old"), in_step(SLOW, "new"), [ARGUMENTS], "pay slow old", run=is_killed
+    ),
     "keep for the step's own argument": Row(
         in_step(SLOW, "old"), in_step(SLOW, "new"), [(ARGUMENTS, "keep")], "pay slow old", run=is_killed
     ),
     "a question that was declined is removed": Row(
-        in_step(approves("old")), in_step(drafts_and_pays("old")), [NEW], "think old", result=False, run=is_declined()
+        in_step(approves("old")),
+        in_step(drafts_and_pays("old")),
+        [NEW],
+        "think old",
+        result=False,
+        run=is_declined(is_killed),
     ),
 }
 
@@ -452,7 +545,9 @@ CUT = {
     "a step": same(seq(CUT_WORK, PAY), PAID, result=["late", "old"]),
     "an effect is not made again": same(seq(cut_off(SLOW), PAY), f"pay slow old, {PAID}", result=["late", "old"]),
     "a wait": same(seq(cut_off(receives), PAY), PAID, result=["late", "old"]),
-    "inside a step": same(in_step(seq(cut_off(SLOW), PAY, STUCK)), f"pay slow old, {PAID}", result=["late", "old", None], run=is_killed),
+    "inside a step": same(
+        in_step(seq(cut_off(SLOW), PAY, STUCK)), f"pay slow old, {PAID}", result=["late", "old", None], run=is_killed
+    ),
     "the call is removed": Row(seq(CUT_WORK, PAY), PAY, [], PAID),
     "its timeout is shorter": Row(seq(CUT_WORK, PAY), seq(cut_off(does(work, 100), 0.1), PAY), [], PAID),
     "its timeout is longer": Row(seq(CUT_WORK, PAY), seq(cut_off(does(work, 100), 30), PAY), [], PAID),
@@ -463,8 +558,10 @@ CUT = {
     ),
     "a task that the code cancels": same(cancels_task(seq(PAY, guarded(sleeps(1000), RELEASE))), f"{PAID}, release"),
     "a task that changes before the code cancels it": Row(
-        cancels_task(seq(PAY, guarded(sleeps(1000), RELEASE))), cancels_task(seq(PAY_NEW, guarded(sleeps(1000), RELEASE))),
-        [ARGUMENTS], f"{PAID}, release",
+        cancels_task(seq(PAY, guarded(sleeps(1000), RELEASE))),
+        cancels_task(seq(PAY_NEW, guarded(sleeps(1000), RELEASE))),
+        [ARGUMENTS],
+        f"{PAID}, release",
     ),
 }
 
@@ -500,26 +597,51 @@ SPARE = {
         "a report is left out": (reports(notes("failed"), PAY), None, [], f"failed, {PAID}"),
         "done follows failed": (reports(notes("failed"), notes("done")), None, [], "failed, done"),
         "a write follows that of a handler": (
-            reports(lambda a: a.update({"status": "failed"}), lambda a: a.update({"status": "done"})), None, [], ""
+            reports(lambda a: a.update({"status": "failed"}), lambda a: a.update({"status": "done"})),
+            None,
+            [],
+            "",
         ),
-        "an effect follows that of a handler": (reports(PAY, PAY_NEW), None, [(RETRIED, "repeat")], f"{PAID}, pay 7 new"),
+        "an append follows that of a handler": (
+            reports(lambda a: a.append(ops.increment("/n", 1)), lambda a: a.append(ops.increment("/n", 2))),
+            None,
+            [(RETRIED, "repeat")],
+            "",
+        ),
+        "an effect follows that of a handler": (
+            reports(PAY, PAY_NEW),
+            None,
+            [(RETRIED, "repeat")],
+            f"{PAID}, pay 7 new",
+        ),
         "the effect names its item": (
-            reports(does(pay_by_order, 7, "old"), does(pay_by_order, 8, "old")), None, [], f"{PAID}, pay 8 old"
+            reports(does(pay_by_order, 7, "old"), does(pay_by_order, 8, "old")),
+            None,
+            [],
+            f"{PAID}, pay 8 old",
         ),
         "a cleanup is not repeated": (guarded(OUTAGE, PAY), None, [], PAID),
         "a cleanup changes": (guarded(OUTAGE, PAY), guarded(OUTAGE, PAY_NEW), [RETRIED], PAID),
         "a cleanup that names its item changes": (
-            guarded(OUTAGE, does(pay_by_order, 7, "old")), guarded(OUTAGE, does(pay_by_order, 7, "new")), [], PAID
+            guarded(OUTAGE, does(pay_by_order, 7, "old")),
+            guarded(OUTAGE, does(pay_by_order, 7, "new")),
+            [],
+            PAID,
         ),
         "the failed call gets another argument": (seq(PAY, OUTAGE), seq(PAY, does(outage, "mended")), [], PAID),
         "the failed call is removed": (seq(PAY, OUTAGE), seq(PAY, CHECK), [], f"{PAID}, check"),
         "the code no longer raises": (seq(PAY, raises), seq(PAY, CHECK), [], f"{PAID}, check"),
         "a call before the error changes": (seq(PAY, OUTAGE), seq(PAY_NEW, OUTAGE), [ARGUMENTS], PAID),
         "a fallback is skipped": (
-            seq(handled(does(declined, "old"), PAY), OUTAGE), OUTAGE, [MISSING], f"declined old, {PAID}"
+            seq(handled(does(declined, "old"), PAY), OUTAGE),
+            OUTAGE,
+            [MISSING],
+            f"declined old, {PAID}",
         ),
         "a fallback is replaced": (
-            handled(does(declined, "old"), seq(PAY, OUTAGE)), handled(does(declined, "old"), seq(CHECK, OUTAGE)), [NEW],
+            handled(does(declined, "old"), seq(PAY, OUTAGE)),
+            handled(does(declined, "old"), seq(CHECK, OUTAGE)),
+            [NEW],
             f"declined old, {PAID}",
         ),
         "a batch that names its items": (batch(pay_by_order, "old"), None, [], f"pay 8 old, {PAID}"),
@@ -527,7 +649,10 @@ SPARE = {
         "a parallel batch": (gathered_batch(pay), None, [], f"pay 8 old, {PAID}"),
         "inside the failed step": (in_step(seq(PAY, OUTAGE), attempts=1), None, [], PAID),
         "a call inside the failed step changes": (
-            in_step(seq(PAY, OUTAGE), attempts=1), in_step(seq(PAY_NEW, OUTAGE), attempts=1), [ARGUMENTS], PAID
+            in_step(seq(PAY, OUTAGE), attempts=1),
+            in_step(seq(PAY_NEW, OUTAGE), attempts=1),
+            [ARGUMENTS],
+            PAID,
         ),
     }.items()
 }
@@ -545,7 +670,9 @@ LOCKS = {
     "a new call still waits": Row(behind_semaphore(*ITEMS), behind_semaphore(CHECK, *ITEMS), [NEW], ALL_PAID),
     "tasks share a limit": same(together(*map(in_limit, ITEMS)), ALL_PAID),
     "a new call has the permit": Row(
-        together(in_limit(PAY), in_limit(PAY_8)), together(in_limit(PAY_NEW), in_limit(PAY_8)), [ARGUMENTS],
+        together(in_limit(PAY), in_limit(PAY_8)),
+        together(in_limit(PAY_NEW), in_limit(PAY_8)),
+        [ARGUMENTS],
         f"{PAID}, pay 8 old",
     ),
 }
@@ -572,8 +699,11 @@ CANCELLED = {
         for name, (new, holds) in BEFORE_CLEANUP.items()
     },
     "an argument beside a wait": Row(
-        in_group(sleeps(1000), seq(PAY, BOOKED)), in_group(sleeps(1000), seq(PAY_NEW, BOOKED)), [ARGUMENTS],
-        f"{PAID}, release", run=is_cancelled,
+        in_group(sleeps(1000), seq(PAY, BOOKED)),
+        in_group(sleeps(1000), seq(PAY_NEW, BOOKED)),
+        [ARGUMENTS],
+        f"{PAID}, release",
+        run=is_cancelled,
     ),
     "an argument after a kill": Row(
         seq(PAY, BOOKED), seq(PAY_NEW, BOOKED), [ARGUMENTS], f"{PAID}, release", run=is_killed_and_cancelled
@@ -584,7 +714,8 @@ CANCELLED = {
     ),
     "a slow task": same(in_group(sleeps(1000), seq(idles(10), PAY, BOOKED)), f"{PAID}, release", run=is_cancelled),
     "a slow replay beside a later result": same(
-        in_group(seq(slow_read, PAY, BOOKED), seq(idles(1), does(work, 0), sleeps(1000))), f"{PAID}, release",
+        in_group(seq(slow_read, PAY, BOOKED), seq(idles(1), does(work, 0), sleeps(1000))),
+        f"{PAID}, release",
         run=is_cancelled,
     ),
     "a slow replay without stored calls": same(seq(slow_read, BOOKED), "release", run=is_cancelled),
@@ -621,7 +752,8 @@ UNCHANGED = {
     "an effect inside a step and then outside": same(seq(in_step(PAY), receives, PAY_8), f"{PAID}, pay 8 old"),
     "parallel plain children": same(
         together(*(runs_child(plain_child, "slow", name, name=name) for name in "bcb")),
-        "pay slow b, pay slow c, pay slow b", run=is_killed,
+        "pay slow b, pay slow c, pay slow b",
+        run=is_killed,
     ),
     "named steps": same(
         seq(
@@ -645,8 +777,17 @@ UNCHANGED = {
 TABLE = {
     f"{topic}: {name}": row
     for topic, rows in {
-        "undeclared": UNDECLARED, "harmless": HARMLESS, "declared": DECLARED, "decided": DECIDED, "nested": NESTED,
-        "next attempt": ATTEMPTS, "cut off": CUT, "retried": SPARE, "semaphore": LOCKS, "cancelled": CANCELLED, "unchanged": UNCHANGED,
+        "undeclared": UNDECLARED,
+        "harmless": HARMLESS,
+        "declared": DECLARED,
+        "decided": DECIDED,
+        "nested": NESTED,
+        "next attempt": ATTEMPTS,
+        "cut off": CUT,
+        "retried": SPARE,
+        "semaphore": LOCKS,
+        "cancelled": CANCELLED,
+        "unchanged": UNCHANGED,
     }.items()
     for name, row in rows.items()
 }

@@ -10,8 +10,8 @@ import tallystick
 from tallystick.v1 import workflow_pb2
 from tallystick_node.storage import limits
 from tallystick_node.web.run_metrics import workflow_metrics
-from tests.simulated.workflows.held_runs import deploy, paying, waiting
 from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.held_runs import deploy, paying, waiting
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,7 @@
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
-from tests.simulated.workflows.harness import prompt, waiting_run
+from tests.simulated.workflows.harness import happened, has_status, is_held, prompt, simulated, waiting_run
 
 pytestmark = pytest.mark.slow
 

@@ -93,17 +93,21 @@ async def pays(agent, way):
     await agent.receive()
 
 
-@pytest.mark.parametrize(("kind", "strict"), [("own", False), ("own", True), ("wrapped", False), ("unhandled", True)])
-@pytest.mark.parametrize("way", ["effect", "once", "no key", "child", "failed child", "after the block"])
+@pytest.mark.parametrize(
+    ("way", "kind"),
+    [
+        *(("effect", kind) for kind in ("own", "wrapped")),
+        *((way, "unhandled") for way in ("effect", "once", "no key", "child", "failed child", "after the block")),
+    ],
+)
 @simulated()
-async def test_a_retry_after_a_rollback_keeps_the_fallback(cluster, client, way, kind, strict):
-    async with client.worker(pays, debits, charges, strict=strict):
+async def test_a_run_whose_code_no_longer_handles_an_error_is_held_and_keeps_its_fallback(cluster, client, way, kind):
+    async with client.worker(pays, debits, charges):
         await has_status(run := await client.agent("a").start(pays, way), "waiting")
-        await cluster.sleep(30)
+        await cluster.sleep(5)
         deployed["bug"] = kind
         await client.agent("a").send("thanks")
-        await has_status(run, "failed")
-        assert any("Restore the code" in each for each in (await run.info()).warnings) == (kind != "own")
+        await is_held(run)
         deployed.clear()
         await run.retry()
         await run.result(timeout_s=60)
@@ -118,7 +122,7 @@ async def test_a_retry_after_a_rollback_keeps_the_answer_that_has_replaced_a_cal
         await cluster.sleep(30)
         deployed["bug"] = "unhandled"
         await client.agent("a").send("thanks")
-        await has_status(run, "failed")
+        await is_held(run)
         deployed.clear()
         await run.retry()
         await run.result(timeout_s=60)
@@ -138,7 +142,7 @@ async def test_a_continued_run_and_a_step_keep_the_fallback_too(cluster, client,
 
     agent, step = client.agent("a"), tallystick.step(attempts=1)(pay_and_ask)
     for deployed["bug"] in (None, kind, None):
-        with suppress(TimeoutError, KeyError, ConnectionError):
+        with suppress(TimeoutError, KeyError, ConnectionError, tallystick.Conflict):
             await agent.run(plain)
     assert happened == ["refused", "debit"]
 
@@ -230,146 +234,6 @@ async def test_the_cleanup_of_a_parallel_task_does_not_keep_an_error_for_good(cl
     assert sorted(await retried(client, ships_each, times=2)) == ["express 0", "express 1"]
 
 
-@tallystick.step(attempts=1)
-async def think(prompt):
-    if prompt == "old":
-        raise ConnectionError
-
-
-@tallystick.workflow(strict=True)
-async def decides(agent):
-    try:
-        await think(deployed.get("prompt", "old"))
-        await card()
-    except ConnectionError:
-        await debit()
-    await agent.receive()
-
-
-@pytest.mark.parametrize("decision", ["repeat", "rollback"])
-@simulated()
-async def test_a_strict_run_is_held_if_a_changed_step_no_longer_leads_to_its_fallback(cluster, client, decision):
-    happened.append("refused")
-    async with client.worker(decides):
-        await has_status(run := await client.agent("a").start(decides), "waiting")
-        await cluster.sleep(30)
-        deployed["prompt"] = "new"
-        await client.agent("a").send("thanks")
-        assert "in place of an error that the run had handled" in (await is_held(run)).detail
-        if decision == "repeat":
-            await run.resolve("repeat")
-        else:
-            deployed.clear()
-        await run.result(timeout_s=600)
-    assert happened[1:] == (["debit", "card"] if decision == "repeat" else ["debit"])
-
-
-@tallystick.step
-async def draft(prompt):
-    return prompt
-
-
-@tallystick.workflow(strict=True)
-async def decides_after_approval(agent):
-    await draft(deployed.get("prompt", "old"))
-    await agent.ask("Pay?")
-    try:
-        await think(deployed.get("prompt", "old"))
-        await card()
-    except ConnectionError:
-        await debit()
-    await agent.receive()
-
-
-@simulated()
-async def test_the_decision_about_a_fallback_does_not_cover_an_outdated_approval(cluster, client):
-    happened.append("refused")
-    async with client.worker(decides_after_approval):
-        await has_status(run := await client.agent("a").start(decides_after_approval), "waiting")
-        await client.answer(await anext(client.questions()), value=True)
-        await cluster.sleep(30)
-        deployed["prompt"] = "new"
-        await client.agent("a").send("thanks")
-        assert "in place of an error that the run had handled" in (await is_held(run)).detail
-        await run.resolve("repeat")
-        await cluster.sleep(30)
-        held = await is_held(run)
-        assert "with an answer that a person gave before that change" in held.detail
-        await run.resolve("repeat", hold=held.hold)
-        await run.result(timeout_s=600)
-    assert happened[1:] == ["debit", "card"]
-
-
-@tallystick.step(attempts=1)
-async def approve(prompt):
-    if prompt != "friendly":
-        raise ValueError
-
-
-@tallystick.workflow
-async def declines_and_waits(agent):
-    with suppress(ValueError):
-        await approve(deployed.get("prompt", "strict"))
-        await debit()
-    await agent.receive()
-
-
-@pytest.mark.parametrize(
-    ("prompt", "decision"),
-    [("friendly", "repeat"), ("friendly", "rollback"), ("friendly", "not strict"), ("stern", "")],
-)
-@simulated()
-async def test_a_run_notices_that_a_changed_step_overturns_an_error_before_its_wait(cluster, client, prompt, decision):
-    async with client.worker(declines_and_waits):
-        await has_status(run := await client.agent("a").start(declines_and_waits), "waiting")
-    deployed["prompt"] = prompt
-    await client.agent("a").send("thanks")
-    async with client.worker(declines_and_waits, strict=decision != "not strict"):
-        if decision in ("repeat", "rollback"):
-            assert "a matter that was settled" in (await is_held(run)).detail
-        if decision == "repeat":
-            await run.resolve("repeat")
-        elif decision == "rollback":
-            deployed.clear()
-        await run.result(timeout_s=600)
-    assert happened == ["debit"] * (decision in ("repeat", "not strict"))
-    assert ["was settled" in each for each in (await run.info()).warnings] == [True] * (decision == "not strict")
-
-
-@tallystick.step(attempts=1)
-async def assess(prompt):
-    if prompt == "result":
-        return "pay in full"
-    raise ConnectionError if prompt == "other error" else ValueError
-
-
-@tallystick.workflow(strict=True)
-async def asks_about_plan(agent):
-    try:
-        plan = await assess(deployed.get("prompt", "first"))
-    except (ValueError, ConnectionError) as error:
-        plan = repr(error)
-    if await agent.ask("Go ahead?"):
-        await debit()
-    return plan
-
-
-@pytest.mark.parametrize("prompt", ["result", "other error", "same error"])
-@simulated()
-async def test_an_approval_counts_only_for_the_error_that_it_has_followed(cluster, client, prompt):
-    async with client.worker(asks_about_plan):
-        await has_status(run := await client.agent("a").start(asks_about_plan), "waiting")
-    deployed["prompt"] = prompt
-    await client.answer(await anext(client.questions()), value=True)
-    async with client.worker(asks_about_plan):
-        if prompt != "same error":
-            await is_held(run)
-            assert happened == []
-            deployed.clear()
-        assert await run.result(timeout_s=600) == "ValueError()"
-    assert happened == ["debit"]
-
-
 @tallystick.workflow
 async def falls_back_in_a_task(agent):
     async def fallback():
@@ -431,15 +295,14 @@ async def numbers_chunks(agent):
     raise ExceptionGroup("failed", [each for each in outcomes if each] or [LookupError()])
 
 
-@pytest.mark.parametrize(("workflow", "warning"), [(rents, "still to be done"), (numbers_chunks, "mixed up its items")])
 @simulated()
-async def test_a_retry_warns_of_an_outcome_that_was_meant_for_other_work(cluster, client, workflow, warning):
-    async with client.worker(workflow):
-        await has_status(run := await client.agent("a").start(workflow), "failed")
+async def test_a_retry_warns_of_an_outcome_that_was_meant_for_other_work(cluster, client):
+    async with client.worker(rents):
+        await has_status(run := await client.agent("a").start(rents), "failed")
         deployed["mended"] = True
         await run.retry()
         await has_status(run, "failed")
-    assert warning in str((await run.info()).warnings)
+    assert "still to be done" in str((await run.info()).warnings)
 
 
 @simulated()

@@ -7,8 +7,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 import tallystick
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, is_held, simulated
-from tests.simulated.workflows.harness import prompt, sent, waiting_run
+from tests.simulated.workflows.harness import happened, is_held, prompt, sent, simulated, waiting_run
 
 pytestmark = pytest.mark.slow
 

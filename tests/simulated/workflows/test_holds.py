@@ -12,7 +12,19 @@ from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_happened, has_status, is_held, killed_afterwards, simulated
 from tests.simulated.workflows.held_runs import changing, code, held, paying, result_of, waiting
 from tests.simulated.workflows.versions import (
-    ONE, asks, cut_off, does, idles, in_race, in_step, nothing, pay, receives, seq, sleeps, world,
+    ONE,
+    asks,
+    cut_off,
+    does,
+    idles,
+    in_race,
+    in_step,
+    nothing,
+    pay,
+    receives,
+    seq,
+    sleeps,
+    world,
 )
 
 pytestmark = pytest.mark.slow

@@ -202,7 +202,7 @@ async def test_no_permit_wakes_a_held_run(cluster, client, limits):
         await asyncio.sleep(30)
         assert happened == before
         assert [each async for each in client.permits()] == []
-        assert ["runs again from its top" in each.value async for each in client.questions(holds=True)] == [True] * 3
+        assert [(await run.info()).is_held for run in runs] == [True] * 3
         happened.remove("deployed")
         await asyncio.sleep(HOLD_S)
         for run in runs:

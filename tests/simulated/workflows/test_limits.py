@@ -21,7 +21,15 @@ from tallystick_node.core import limits
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tests.simulated.harness.removal import verify_all
 from tests.simulated.runs.test_leases import freeze
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    is_held,
+    killed_afterwards,
+    note,
+    simulated,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -202,6 +210,7 @@ async def test_an_open_block_queues_anew_after_a_retry(cluster, client):
         await client.agent("a").send("fail")
         await has_status(run, "failed")
         await run.retry()
+        await run.resolve("repeat", hold=(await is_held(run)).hold)  # Its stored outcomes may be out of date.
         await has_status(run, "waiting")
         assert happened == ["a", "tried", "b"]
         await client.agent("b").send("leave")
@@ -552,6 +561,7 @@ async def around_alone():
 
 @tallystick.workflow(name="holding")
 async def holding_no_longer(agent):
+    await note(agent.name)
     steps = await agent.receive()
     await (around_alone() if steps == 3 else asyncio.gather(*map(alone, range(steps))))
     await agent.receive()

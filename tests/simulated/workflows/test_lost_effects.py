@@ -1,13 +1,12 @@
 """A run warns if an effect may have happened, or a cleanup has failed, and neither its result nor its error says so."""
 
 import asyncio
-import re
 from contextlib import suppress
 
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, is_held, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
 from tests.wait import until
 
 pytestmark = pytest.mark.slow
@@ -37,12 +36,6 @@ async def by_wire(*, effect_key):
     happened.append("wire")
 
 
-
-
-
-
-
-
 async def nothing():
     pass
 
@@ -50,22 +43,6 @@ async def nothing():
 @tallystick.step(attempts=1)
 async def declines():
     raise ValueError
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
 
 
 @tallystick.step(attempts=1)
@@ -216,12 +193,6 @@ async def fails_once(name):
     if name not in happened:
         happened.append(name)
         raise ConnectionError
-
-
-
-
-
-
 
 
 @pytest.mark.parametrize("is_own_error", [True, False])
@@ -391,18 +362,6 @@ async def test_a_task_that_fails_later_does_not_hide_that_warning(cluster, clien
         await has_status(run, "cancelled")
     warnings = (await run.info()).warnings
     assert [sum(error in each for each in warnings) for error in ("ValueError", "ConnectionError")] == [1, 1]
-
-
-
-
-
-
-
-
-
-
-
-
 
 
 @pytest.mark.parametrize("has_outer_step", [False, True])

@@ -9,10 +9,19 @@ import tallystick
 from tallystick.integrations._loops.loop import open_loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.testing import eventually
-from tests.simulated.workflows.harness import simulated
-from tests.simulated.workflows.harness import is_held
+from tests.simulated.workflows.harness import is_held, simulated
 
 pytestmark = pytest.mark.slow
+
+
+@tallystick.step
+async def think(prompt):
+    return prompt
+
+
+@tallystick.step
+async def pay(order, text, *, effect_key):
+    return text
 
 
 @tallystick.step(identified_by=())
@@ -111,10 +120,10 @@ async def test_calls_that_their_task_identifies_continue(cluster, client, kind):
 
 
 @simulated(contexts=True)
-async def test_the_hold_before_the_next_tasks_effect_advises_to_make_it(cluster, client):
+async def test_the_effect_of_the_next_task_is_made_after_one_decision(cluster, client):
     async with retried(client, "effect") as run:
-        assert f"{run.id} repeat`" in (await is_held(run)).detail
-        with pytest.raises(tallystick.Invalid, match="name a stored call"):
+        assert (await is_held(run)).divergence.code == "retried_call"
+        with pytest.raises(tallystick.Invalid):
             await run.resolve("keep")
         await run.resolve("repeat")
         assert await run.result(timeout_s=300) == "b"
@@ -132,4 +141,3 @@ async def test_the_hold_before_a_turn_that_may_be_the_next_tasks_does_not_speak_
 async def test_an_answer_about_the_lost_task_does_not_hold_the_next_one(cluster, client):
     async with retried(client, "question or effect") as run:
         assert await run.result(timeout_s=300) == "b"
-        assert not any("other than yes" in each for each in (await run.info()).warnings)

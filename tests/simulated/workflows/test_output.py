@@ -19,10 +19,10 @@ from tests.simulated.workflows.harness import (
     has_status,
     killed_afterwards,
     output_of,
+    prompt,
     shown_output,
     simulated,
 )
-from tests.simulated.workflows.harness import prompt
 
 
 @tallystick.step(backoff=0.1)
