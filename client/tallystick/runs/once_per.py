@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Final
@@ -140,11 +139,12 @@ class OnceSteps:
         if replaced_marks(stored, own):
             scope.run.warn(_OTHER_CLASS.format(step.label))
 
-    def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
+    async def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """Make a call that has no outcome yet, and store its result."""
-        if step_call.step.takes_key:
-            return self._make_keyed(call, step_call, invoke)
-        return self._make_unkeyed(call, step_call, invoke)
+        if call.found and has_objects(call.classes):  # It would get the key of that unfinished call.
+            await self.check_classes(call.caller.scope, step_call.step, call.classes, call.found)
+        make = self._make_keyed if step_call.step.takes_key else self._make_unkeyed
+        return await make(call, step_call, invoke)
 
     async def _make_keyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """A workflow uses the arguments of another run only if a person says that their effect has happened."""

@@ -7,7 +7,7 @@ import pytest
 from pydantic import AliasChoices, Field, create_model
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def renamed(*, is_new):
     return kind, lambda: kind(amount=40)
 
 
-def deployed(returned, make, *, strict):
+def deployed(returned, make):
     async def decide(_agent=None):
         return make()
 
@@ -40,7 +40,7 @@ def deployed(returned, make, *, strict):
     step = tallystick.step(name="decide-on-refund")(decide)
     child = tallystick.workflow(name="decide")(decide)
 
-    @tallystick.workflow(name="refund", strict=strict)
+    @tallystick.workflow(name="refund")
     async def refund(agent, is_child):
         await ((await agent.client.agent("child").start(child)).result() if is_child else step())
         await agent.receive()
@@ -49,14 +49,13 @@ def deployed(returned, make, *, strict):
     return refund, child
 
 
-@pytest.mark.parametrize("strict", [True, False])
 @pytest.mark.parametrize(
     ("kind", "is_child"),
     [(model, False), (model, True), (dataclasses, False), (member, False), (renamed, False), (renamed, True)],
 )
 @simulated()
-async def test_a_result_does_not_change_unnoticed(cluster, client, kind, is_child, strict):
-    old, new = (deployed(*kind(is_new=each), strict=strict) for each in (False, True))
+async def test_a_result_does_not_change_unnoticed(cluster, client, kind, is_child):
+    old, new = (deployed(*kind(is_new=each)) for each in (False, True))
     async with client.worker(*old):
         await has_status(run := await client.agent("a").start(old[0], is_child), "waiting")
         await cluster.sleep(10)
@@ -64,11 +63,9 @@ async def test_a_result_does_not_change_unnoticed(cluster, client, kind, is_chil
     assert [each.is_safe for each in await client.check_runs(*new)] == [False]
     await client.agent("a").send("yes")
     async with client.worker(*new):
-        await has_status(run, "failed" if strict else "done")
-    info = await run.info()
+        divergence = (await is_held(run)).divergence
     problem = "another field gets its default" if kind is renamed else "no longer fits its annotation"
-    assert problem in (info.error if strict else info.warnings[0])
-    assert happened == ([] if strict else ["continued"])
+    assert (divergence.code, problem in divergence.message, happened) == ("new_error", True, [])
 
 
 @pytest.mark.parametrize(

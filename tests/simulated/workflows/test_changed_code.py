@@ -148,7 +148,7 @@ def same(body, effects, **options):
 
 PAY, PAY_NEW, PAY_8, PAID = does(pay, 7, "old"), does(pay, 7, "new"), does(pay, 8, "old"), "pay 7 old"
 SLOW, SLOW_NEW = does(pay, "slow", "old"), does(pay, "slow", "new")
-CHECK, RELEASE, STUCK, OUTAGE = notes("check"), notes("release"), does(stuck), does(outage)
+CHECK, RELEASE, STUCK, OUTAGE = does(versions.check), notes("release"), does(stuck), does(outage)
 BOOKED = guarded(receives, RELEASE)
 REFUNDS_LATER = guarded(receives, seq(RELEASE, sleeps(30), notes("refund")))
 ASKS_MODEL = thinking(tallystick.model_call, identified_by="ticket")

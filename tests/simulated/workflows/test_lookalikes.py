@@ -145,28 +145,19 @@ async def after_deploy(client, how):
     return run
 
 
-@simulated()
-async def test_an_inserted_call_with_another_class_gets_its_own_result(cluster, client):
-    async with client.worker(gains_a_refund):
-        assert await (await after_deploy(client, "plain")).result(timeout_s=900) == ["Refund", "Charge"]
 
 
+@pytest.mark.parametrize("how", ["effect", "untyped", "plain"])
 @simulated()
-async def test_an_inserted_effect_with_another_class_is_held_and_then_made(cluster, client):
+async def test_an_inserted_call_with_another_class_is_held_and_then_made(cluster, client, how):
     async with client.worker(gains_a_refund):
-        run = await after_deploy(client, "effect")
-        assert "an argument of another class" in (await is_held(run)).detail
+        run = await after_deploy(client, how)
+        assert (await is_held(run)).divergence.arguments == ("$classes",)
         await run.resolve("repeat")
-        await run.result(timeout_s=900)
-    assert sent() == ["Charge", "Refund"]
+        results = await run.result(timeout_s=900)
+    assert results == ["Refund", "Charge"] if how == "plain" else sent() == ["Charge", "Refund"]
 
 
-@simulated()
-async def test_without_an_annotation_the_run_is_held_before_the_stored_effect_is_repeated(cluster, client, caplog):
-    async with client.worker(gains_a_refund):
-        assert "has gone to another one" in (await is_held(await after_deploy(client, "untyped"))).detail
-    assert sent() == ["Charge"]
-    assert "only renamed the class" in caplog.text
 
 
 async def handles(agent, entry: Charge | Refund):
@@ -288,23 +279,14 @@ async def asks(agent, own_id):
 @pytest.mark.parametrize("own_id", [None, "period"])
 @pytest.mark.parametrize("is_changed", [False, True])
 @simulated()
-async def test_a_run_gets_a_warning_if_its_question_has_got_another_type(cluster, client, own_id, is_changed):
-    async def next_question(after):
-        async def look():
-            return [each async for each in client.questions() if each.tag != after]
-
-        await poll(look, within_s=100, what="the run asks a question")
-        return (await look())[0]
-
+async def test_a_run_is_held_if_its_question_has_got_another_type(cluster, client, own_id, is_changed):
     async with client.worker(asks):
         run = await waiting_run(client, asks, own_id)
         happened.append("new prompt" if is_changed else "old prompt")
-        await client.answer(first := await next_question(None), {"month": 1})
-        await next_question(first.tag)
-        await has_status(run, "waiting")
-        assert (
-            any("as_type or response_schema has changed" in each for each in (await run.info()).warnings) == is_changed
-        )
+        await client.answer(await anext(client.questions()), {"month": 1})
+        await cluster.sleep(10)
+        info = await run.info()
+    assert (info.status, info.is_held, info.warnings) == ("waiting", is_changed, ())
 
 
 @tallystick.step(attempts=1)

@@ -49,6 +49,11 @@ pay_by_order, counted_pay = paying(identified_by="order"), paying(identified_by=
 
 
 @tallystick.step
+async def check():
+    happened.append("check")
+
+
+@tallystick.step
 async def work(seconds, name=""):
     await asyncio.sleep(seconds)
     return name
