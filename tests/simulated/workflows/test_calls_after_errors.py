@@ -521,17 +521,15 @@ async def pays_somehow(agent, form):
 
 
 @pytest.mark.long(keep=2)
-@pytest.mark.parametrize("is_strict", [True, False])
 @pytest.mark.parametrize("form", FORMS)
 @simulated()
-async def test_each_form_of_a_fallback_is_continued_or_warned_about(cluster, client, form, is_strict):
+async def test_each_form_of_a_fallback_is_continued(cluster, client, form):
     mend("wallet")
-    async with client.worker(pays_somehow, strict=is_strict):
+    async with client.worker(pays_somehow):
         await has_status(run := await client.agent("a").start(pays_somehow, form), "failed")
         warnings = (await run.info()).warnings
         await retried(run, "done", "card", "mail")
-    is_repeated = form == "own error" and not is_strict
-    assert ("card" in happened, ["start a new run" in each for each in warnings]) == (is_repeated, [True] * is_repeated)
+    assert ("card" in happened, warnings) == (False, ())
 
 
 @tallystick.step(attempts=2, backoff=0)

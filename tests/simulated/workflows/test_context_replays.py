@@ -60,8 +60,7 @@ FORMS = {
 
 @tallystick.workflow
 async def edits_in_any_order(agent, form):
-    happened.append("began")
-    for item in "ab" if len(happened) == 1 else "ba":
+    for item in "ba" if happened else "ab":
         await agent.edit_context("plan", FORMS[form](item))
         await agent.sleep(3)
     return (await agent.read_context("plan"))["items"]
@@ -71,7 +70,13 @@ async def edits_in_any_order(agent, form):
 @pytest.mark.parametrize("form", FORMS)
 @simulated(contexts=True)
 async def test_the_values_of_a_function_identify_its_edit(cluster, client, form):
-    assert await client.agent("ann").run(edits_in_any_order, form) == ["a", "b"]
+    async with client.worker(edits_in_any_order):
+        await has_status(run := await client.agent("ann").start(edits_in_any_order, form), "waiting")
+        happened.append("deployed")
+        await is_held(run)
+        happened.clear()
+        await run.retry()
+        assert await run.result(timeout_s=60) == ["a", "b"]
 
 
 @tallystick.workflow
@@ -108,50 +113,41 @@ async def test_other_values_repeat_no_edit_that_has_a_key(cluster, client):
     async with client.worker(edits_with_changing_values):
         run = await client.agent("ann").start(edits_with_changing_values)
         assert await run.result() == [0, 1]
-    (warning,) = (await run.info()).warnings  # The workflow's own edit gets none.
-    assert "answer_and_edit runs again" in warning
 
 
 @tallystick.workflow
-async def skips_item_in_second_attempt(agent, has_keys):
+async def edits_in_a_step(agent, has_keys):
     @tallystick.step
-    async def add_remaining_items():
-        for item in "bc" if happened else "abc":
+    async def add_items():
+        for item in "abc":
             await agent.edit_context("plan", partial(add_item, item), key=item if has_keys else "")
             if not happened:
                 happened.append("failed")
                 raise ConnectionError
 
-    await add_remaining_items()
+    await add_items()
 
 
 @simulated(contexts=True)
 async def test_an_edit_in_a_step_needs_a_key_from_the_first_attempt(cluster, client):
     with pytest.raises(tallystick.Invalid, match="needs a `key`"):
-        await client.agent("ann").run(skips_item_in_second_attempt, has_keys=False)
-    await client.agent("bob").run(skips_item_in_second_attempt, has_keys=True)
+        await client.agent("ann").run(edits_in_a_step, has_keys=False)
+    await client.agent("bob").run(edits_in_a_step, has_keys=True)
     assert await client.stored_context("plan").to_json() == {"items": ["a", "b", "c"]}
 
 
 @tallystick.workflow
 async def edits_carelessly(agent):
-    if not happened:
-        await agent.edit_context("plan", lambda plan: add_item("failed", plan))
-        raise ConnectionError
     await agent.edit_context("plan", lambda plan: add_item("done", plan))
     left = ["lost"]
     await agent.edit_context("plan", lambda plan: add_item(left.pop(), plan))
 
 
 @simulated(contexts=True)
-async def test_another_lambda_gets_a_warning_and_a_changed_variable_is_refused(cluster, client, caplog):
-    with pytest.raises(ConnectionError):
-        await client.agent("ann").run(edits_carelessly)
-    happened.append("done")
+async def test_an_edit_that_changes_a_variable_is_refused(cluster, client):
     with pytest.raises(tallystick.Invalid, match="changed left"):
         await client.agent("ann").run(edits_carelessly)
-    assert await client.stored_context("plan").to_json() == {"items": ["failed", "done"]}
-    assert "may happen twice" in caplog.text
+    assert await client.stored_context("plan").to_json() == {"items": ["done"]}
 
 
 @tallystick.workflow(strict=True)
@@ -323,11 +319,8 @@ async def test_two_lambdas_cannot_share_a_key(cluster, client):
         await has_status(run := await client.agent("ann").start(gains_a_lambda), "waiting")
         happened.append("t1")
         await client.agent("ann").send("go on")
-        with pytest.raises(tallystick.Invalid, match="a key of its own"):
-            await run.result()
-        happened.append("own")
-        await run.retry()
-        assert await run.result() == ["first", "first", "added"]
+        assert "a key of its own" in (await is_held(run)).detail
+    assert await client.stored_context("plan").to_json() == {"items": ["first", "first"]}
 
 
 @tallystick.workflow
@@ -348,26 +341,8 @@ async def test_each_attempt_at_a_step_reads_again(cluster, client):
     assert await client.agent("ann").run(reads_in_step) == {"items": [1]}
 
 
-@tallystick.workflow
-async def edits_in_two_attempts(agent, items):
-    @tallystick.step(attempts=2)
-    async def add_next():
-        happened.append("attempt")
-        await agent.edit_context("plan", partial(add_item, items[len(happened) - 1]), key="next")
-        if len(happened) == 1:
-            raise ConnectionError
-
-    await add_next()
-    return await agent.read_context("plan")
 
 
-@pytest.mark.parametrize("second", [1, 2])
-@simulated(contexts=True)
-async def test_a_step_warns_if_its_next_attempt_brings_other_values_to_an_edit(cluster, client, second):
-    async with client.worker(edits_in_two_attempts):
-        run = await client.agent("ann").start(edits_in_two_attempts, [1, second])
-        assert await run.result(timeout_s=60) == {"items": [1]}
-    assert ["keeps the earlier edit" in each for each in (await run.info()).warnings] == [True] * (second == 2)
 
 
 @tallystick.workflow
@@ -410,16 +385,6 @@ async def test_a_value_that_comes_in_time_counts_for_a_held_run(cluster, client)
         assert await run.result() == 1
 
 
-@simulated(contexts=True)
-async def test_a_cancelled_strict_run_is_not_told_to_be_strict(cluster, client):
-    async with client.worker(is_held_before_its_wait):
-        await (run := await held_run(client)).cancel()
-        await has_status(run, "waiting")
-        await run.resolve("repeat")
-        await has_status(run, "cancelled")
-        warnings = str((await run.info()).warnings)
-    assert "in the cleanup after a cancel" in warnings
-    assert "strict=True" not in warnings
 
 
 @tallystick.workflow(strict=True)
@@ -436,7 +401,7 @@ async def test_an_inserted_edit_with_the_same_key_does_not_repeat_the_stored_one
         happened.append("deploy")
         assert not (await client.check_runs(marks_task))[0].is_safe
         await client.agent("a").send("continue")
-        assert "stored result of another" in (await is_held(run)).detail
+        assert (await is_held(run)).divergence.code == "new_call"
 
 
 @tallystick.workflow(strict=True)
@@ -449,13 +414,12 @@ async def marks_start_and_end(agent):
 
 @pytest.mark.parametrize("removes", [True, False])
 @simulated(contexts=True)
-async def test_a_run_warns_if_a_removed_edit_leaves_its_result_to_a_later_one(cluster, client, removes):
+async def test_a_run_is_held_before_a_removed_edit_leaves_its_result_to_a_later_one(cluster, client, removes):
     async with client.worker(marks_start_and_end):
         await has_status(run := await client.agent("a").start(marks_start_and_end), "waiting")
         happened.extend(["deploy"] * removes)
         await client.agent("a").send("continue")
-        await run.result(timeout_s=60)
-    assert ["hasn't made an edit" in each for each in (await run.info()).warnings] == [True] * removes
+        await (is_held(run) if removes else run.result(timeout_s=60))
 
 
 @tallystick.workflow(strict=True)
@@ -469,10 +433,9 @@ async def reads_before_and_after(agent):
 
 @pytest.mark.parametrize("removes", [True, False])
 @simulated(contexts=True)
-async def test_a_run_warns_if_a_removed_read_leaves_its_content_to_a_later_one(cluster, client, removes):
+async def test_a_run_is_held_before_a_removed_read_leaves_its_content_to_a_later_one(cluster, client, removes):
     async with client.worker(reads_before_and_after):
         await has_status(run := await client.agent("a").start(reads_before_and_after), "waiting")
         happened.extend(["deploy"] * removes)
         await client.agent("a").send("continue")
-        await run.result(timeout_s=60)
-    assert ["may be out of date" in each for each in (await run.info()).warnings] == [True] * removes
+        await (is_held(run) if removes else run.result(timeout_s=60))

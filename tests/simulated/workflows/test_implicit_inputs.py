@@ -55,24 +55,15 @@ async def pays(agent, how, later):
     await agent.receive()
 
 
-@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("how", ["method", "nested", "closure"])
-@pytest.mark.parametrize(("later", "paid"), [("ab", ["b"]), ("a", ["b"]), ("ba", ["b", "a"])])
 @simulated()
-async def test_a_deploy_does_not_silently_give_one_object_the_call_of_another(
-    cluster, client, caplog, how, later, paid
-):
+async def test_a_run_is_held_if_a_deploy_inserts_the_equal_call_of_another_object(cluster, client, how):
     async with client.worker(pays):
-        run = await waiting_run(client, pays, how, later)
+        run = await waiting_run(client, pays, how, "ab")
         happened.append("new prompt")
-        assert bool((await client.check_runs(pays))[0].may_repeat) == (later == "ab")
         await client.agent("a").send("thanks")
-        if later == "ab":
-            assert "whose stored call has gone to another one" in (await is_held(run)).detail
-        else:
-            await run.result(timeout_s=600)
-    assert sent() == paid
-    assert ("had other values" in caplog.text) == (later != "ba")
+        await is_held(run)
+    assert sent() == ["b"]
 
 
 class Box:
@@ -92,17 +83,14 @@ def append_text(reply, plan):
     plan.list("texts").append(reply.content.content)
 
 
-@pytest.mark.parametrize("later", ["ab", "ba"])
 @simulated(contexts=True)
-async def test_an_edit_is_not_swapped_for_one_that_differs_deep_in_an_object(cluster, client, later):
+async def test_so_is_one_that_gains_an_edit_which_differs_only_deep_in_an_object(cluster, client):
     async with client.worker(hands_in):
-        run = await waiting_run(client, hands_in, later)
+        run = await waiting_run(client, hands_in, "ab")
         happened.append("new prompt")
         await client.agent("a").send("thanks")
-        if later == "ab":
-            assert "whose stored call has gone to another one" in (await is_held(run)).detail
-        else:
-            assert await run.result(timeout_s=600) == ["b", "a"]
+        await is_held(run)
+    assert await client.stored_context("plan").to_json() == {"texts": ["b"]}
 
 
 class Counter:
@@ -227,25 +215,20 @@ async def call_one(_agent, key):
     return await (DISGUISED | CLEAR)[key]()
 
 
-lenient = tallystick.workflow(name="lenient")(call_one)
-strict = tallystick.workflow(name="strict", strict=True)(call_one)
+calls_one = tallystick.workflow(call_one)
 
 
 @pytest.mark.parametrize("problem", DISGUISED)
 @simulated()
-async def test_a_step_whose_calls_look_alike_gives_a_warning_or_is_refused(cluster, client, problem):
-    async with client.worker(lenient, strict):
-        run = await client.agent("a").start(lenient, problem)
-        assert await run.result() == "de"
-        assert [problem in each for each in (await run.info()).warnings] == [True]
-        with pytest.raises(tallystick.Invalid, match=problem):
-            await (await client.agent("b").start(strict, problem)).result()
+async def test_a_step_whose_calls_look_alike_is_refused(cluster, client, problem):
+    with pytest.raises(tallystick.Invalid, match=problem):
+        await client.agent("a").run(calls_one, problem)
 
 
 @pytest.mark.parametrize("key", CLEAR)
 @simulated()
 async def test_their_clear_siblings_are_accepted(cluster, client, key):
-    assert await client.agent("a").run(strict, key) == "de"
+    assert await client.agent("a").run(calls_one, key) == "de"
 
 
 @tallystick.step

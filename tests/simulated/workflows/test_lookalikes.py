@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 import tallystick
 from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_status, is_held, poll, prompt, sent, simulated, waiting_run
+from tests.simulated.workflows.harness import happened, is_held, prompt, sent, simulated, waiting_run
 
 pytestmark = pytest.mark.slow
 

@@ -17,6 +17,7 @@ from tests.simulated.workflows.harness import (
     happened,
     has_happened,
     has_status,
+    is_held,
     killed_afterwards,
     output_of,
     prompt,
@@ -226,7 +227,7 @@ async def drafts(agent, seconds, is_inside):
 @pytest.mark.parametrize("is_inside", [False, True])
 @pytest.mark.parametrize("is_interrupted", [False, True])
 @simulated()
-async def test_the_text_of_a_replaced_step_is_withdrawn_or_reported(cluster, client, is_interrupted, is_inside):
+async def test_the_output_has_only_one_text_of_a_step_that_is_kept(cluster, client, is_interrupted, is_inside):
     run = await client.agent("a").start(drafts, 100 * is_interrupted, is_inside)
     async with client.worker(drafts, grace_s=0):
         async with asyncio.timeout(60), aclosing(run.output()) as events:
@@ -234,6 +235,6 @@ async def test_the_text_of_a_replaced_step_is_withdrawn_or_reported(cluster, cli
         await has_status(run, "running" if is_interrupted else "waiting")
     happened.append("new prompt")
     async with client.worker(drafts):
+        await run.resolve("keep", hold=(await is_held(run)).hold)
         await run.result(timeout_s=600)
-    assert await shown_output(run) == (["new"] if is_interrupted else ["old", "new"])
-    assert ["its earlier text" in each for each in (await run.info()).warnings] == [True] * (not is_interrupted)
+    assert await shown_output(run) == ["new" if is_interrupted else "old"]

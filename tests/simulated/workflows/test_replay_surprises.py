@@ -133,14 +133,15 @@ async def test_a_stored_result_keeps_the_first_default_of_a_field_that_its_class
         return tallystick.step(name="fetch")(fetch)
 
     async def numbers(agent):
-        await note(getattr(await fetch(), "number", None))
+        happened.append(getattr(await fetch(), "number", None))
         await agent.ask("Go on?", timeout_s=0)
 
     for kind in (create_model("Order"), Order, Order):
         fetch = version(kind)
         with pytest.raises(TimeoutError):
             await client.agent("a").run(numbers)
-    assert len(happened) == 2
+    assert happened[0] is None
+    assert happened[1] == happened[2] is not None
 
 
 @tallystick.workflow
@@ -323,7 +324,7 @@ async def delegates(agent, way):
     else:
         run = await child.start(fetch)
         order = await run.result() if way == "result" else (await agent.results([run]))[0]
-    await note(getattr(order, "number", None))
+    happened.append(getattr(order, "number", None))
     for _ in range(3):
         await agent.receive()
 
@@ -346,4 +347,4 @@ async def test_the_result_of_a_child_keeps_the_first_default_of_a_gained_field(c
             await client.agent("a").send("next")
             await cluster.sleep(60)
     await run.result(timeout_s=60)
-    assert len(happened) == 2
+    assert happened[-2] == happened[-1] is not None
