@@ -269,7 +269,8 @@ class Journal:
         if self._history.find(call.name) or is_granted(call):
             return []
         cursor.spare[label] = spares = [each for each in spares if each.id not in call.caller.scope.asked]
-        names_item = bool(call.once_per or (call.step and call.step.step.identified_by and not _begins_turn(call.step)))
+        is_identified = call.step and call.step.step.identified_by and not _begins_turn(call.step)
+        names_item = bool(call.once_per or call.once_given or is_identified)
         # The digest in an old name may or may not be that of the identifying arguments.
         return [each for each in spares if each.is_old and not each.origin.given] if names_item else spares
 

@@ -50,7 +50,7 @@ class LostTasks:
         note = self._notes.get(CLAIM, key := digest_of([claim, "lost"])) or self._notes.add(CLAIM, key, {})
         self._losses.append(loss := _Loss(task, self._claim_seqs.get(claim, math.inf), note.seq or math.inf))
         self._turns.update((digest_of([task, count]), loss) for count in range(_TURNS))
-        scope.run.replay.journal.make_spare(scope, loss.claimed_seq, loss.lost_seq)
+        scope.run.replay.journal.make_spare(scope, loss.claimed_seq, loss.lost_seq, is_harmless=True)
 
     def includes(self, stored: StoredCall) -> bool:
         """Return whether a call belongs to a turn that was made under a lost claim, with its task as the key."""
