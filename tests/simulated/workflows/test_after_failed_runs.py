@@ -105,14 +105,14 @@ async def question_of(client, run):
 
 @pytest.mark.parametrize("answer", [True, False])
 @simulated()
-async def test_a_strict_run_asks_before_it_uses_the_arguments_of_a_failed_one(cluster, client, answer):
-    async with client.worker(pays, strict=True):
+async def test_a_run_asks_before_it_uses_the_arguments_of_a_failed_one(cluster, client, answer):
+    async with client.worker(pays):
         await has_status(await client.agent("a").start(pays, 500), "failed")
         question = await question_of(client, run := await client.agent("a").start(pays, 50))
         assert happened == [500]
         assert question.value.startswith("Did pay:7 happen?")
         assert "50" not in question.value
-        assert [each.is_safe for each in await client.check_runs(pays, strict=True)] == [True]
+        assert [each.is_safe for each in await client.check_runs(pays)] == [True]
         await client.answer(question.id, answer)
         await has_status(run, "done")
     assert happened == [500, 500 if answer else 50]
@@ -120,8 +120,8 @@ async def test_a_strict_run_asks_before_it_uses_the_arguments_of_a_failed_one(cl
 
 
 @simulated()
-async def test_a_strict_run_does_not_ask_about_equal_arguments(cluster, client):
-    async with client.worker(pays, strict=True):
+async def test_a_run_does_not_ask_about_equal_arguments(cluster, client):
+    async with client.worker(pays):
         await has_status(await client.agent("a").start(pays, 500), "failed")
         await has_status(await client.agent("a").start(pays, 500), "done")
     assert happened == [500, 500]
@@ -138,14 +138,14 @@ async def mail_once(order, text, *, effect_key):
         raise ConnectionError
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def mails_once(agent, text):
     await mail_once(7, f"{text} {len(happened)}")
 
 
 @pytest.mark.parametrize("text", ["hangs", "fails"])
 @simulated()
-async def test_a_strict_run_asks_about_its_own_changed_call_only_after_a_retry(cluster, client, text):
+async def test_a_run_asks_about_its_own_changed_call_only_after_a_retry(cluster, client, text):
     async with killed_afterwards(cluster, mails_once):
         run = await client.agent("a").start(mails_once, text)
         await (has_status(run, "failed") if text == "fails" else has_happened("hangs 0"))
@@ -160,7 +160,7 @@ async def test_a_strict_run_asks_about_its_own_changed_call_only_after_a_retry(c
 
 
 @simulated()
-async def test_a_strict_run_does_not_ask_about_a_call_that_gave_up(cluster, client):
+async def test_a_run_does_not_ask_about_a_call_that_gave_up(cluster, client):
     async with client.worker(mails_once):
         await has_status(await client.agent("a").start(mails_once, "refused"), "failed")
         await has_status(await client.agent("a").start(mails_once, "better"), "done")
@@ -207,7 +207,7 @@ async def mail(name, text, *, effect_key):
     happened.append(name)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def mails(agent, names, changes_prompt):
     errors, is_mended = [], "mended" in happened
     for name in names:
@@ -272,7 +272,7 @@ CLEANUPS = {
 }
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def ships(agent, cleanup):
     try:
         await draft("new" if "mended" in happened else "old", "ann")

@@ -73,7 +73,7 @@ BY_CHANCE = {
 
 @pytest.mark.parametrize("shape", BY_CHANCE)
 @simulated()
-async def test_a_strict_run_refuses_an_equal_effect_whose_turn_is_left_to_chance(cluster, client, shape):
+async def test_a_run_refuses_an_equal_effect_whose_turn_is_left_to_chance(cluster, client, shape):
     def body(_agent):
         return BY_CHANCE[shape](Account("ann").charge, Account("bob").charge)
 

@@ -41,7 +41,7 @@ async def reserved_by(agent):
     return (await agent.get_state()).get("reserved", [])
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def reserves(agent):
     try:
         for item in ("flight", "hotel", "car"):
@@ -80,7 +80,7 @@ async def test_such_a_retry_can_be_cancelled(cluster, client):
         assert asyncio.get_running_loop().time() - began_s < 10
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def counts_failures(agent):
     try:
         await reserve("hotel")
@@ -97,13 +97,13 @@ async def test_a_retry_that_gets_no_further_finds_its_cleanup(cluster, client):
     assert await client.agent("a").get_state() == {"failures": 1}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def adds_finding(agent, topic):
     await reserve(topic)
     await agent.edit_context("plan", lambda plan: plan.list("findings").append(topic))
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def collects_findings(agent, has_report):
     children = [await agent.client.agent(topic).start(adds_finding, topic) for topic in ("prices", "rivals")]
     outcomes = await agent.results(children, return_exceptions=True)
@@ -126,7 +126,7 @@ async def test_a_team_reads_its_plan_again_or_warns_if_a_step_has_used_it(cluste
     assert ["agent.read_context that had followed its error" in each for each in info.warnings] == [True] * has_report
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def reads_beside(agent):
     async def sibling():
         await agent.sleep(1)
@@ -146,7 +146,7 @@ async def test_a_sibling_keeps_the_reads_that_its_steps_have_used(cluster, clien
     assert (happened, info.warnings) == ([info.result, "mended hotel"], ())
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def takes_time(agent, keys):
     try:
         await reserve("hotel")
@@ -173,7 +173,7 @@ async def test_a_retry_warns_about_the_read_of_a_worker_that_has_noted_nothing(c
     assert ["agent.read that had followed its error" in each for each in info.warnings] == [True]
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def cleans_up(agent):
     try:
         await reserve("hotel")
@@ -190,7 +190,7 @@ async def test_a_retry_says_that_its_cleanup_came_before_its_work(cluster, clien
     assert (happened.count("cleanup"), ["cleanup is still to be done" in each for each in info.warnings]) == (1, [True])
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def clears_reservations(agent):
     try:
         await reserve("hotel")
@@ -256,7 +256,7 @@ NOTING = {
 }
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def notes_in_plan(agent, how):
     await NOTING[how]()
     await agent.sleep(20)
@@ -285,7 +285,7 @@ async def tell_once(topic, text):
     happened.append(text)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def sums_up(agent, has_summary):
     errors = []
     for item in ("hotel", "car"):
@@ -363,7 +363,7 @@ async def failed_batch(client, kind, *mended):
 @pytest.mark.parametrize("kind", [*EQUAL_CALLS, "state"])
 @simulated()
 async def test_one_repeat_gives_all_failed_items_their_own_calls(cluster, client, kind):
-    async with client.worker(numbers, strict=True):
+    async with client.worker(numbers):
         run = await failed_batch(client, kind, *"ace")
         mend(*"bd")
         await run.retry()
@@ -375,7 +375,7 @@ async def test_one_repeat_gives_all_failed_items_their_own_calls(cluster, client
 
 @simulated()
 async def test_an_item_of_a_second_retry_does_not_take_the_call_of_the_first(cluster, client):
-    async with client.worker(numbers, strict=True):
+    async with client.worker(numbers):
         run = await failed_batch(client, "step", *"ace")
         mend("d")
         await run.retry()
@@ -453,7 +453,7 @@ async def falls_back(agent, kind, wraps):
         raise
 
 
-falls_back_in_workflow = tallystick.workflow(name="falls-back", strict=True)(falls_back)
+falls_back_in_workflow = tallystick.workflow(name="falls-back")(falls_back)
 
 
 @pytest.mark.long(keep=2)
@@ -553,7 +553,7 @@ async def test_the_next_attempt_at_a_step_keeps_its_fallback(cluster, client):
     assert happened == ["mended wallet", "wallet", "mended card"]
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def reports_error(agent, has_cause):
     try:
         await by_way_of("card")
@@ -631,7 +631,7 @@ async def each_item(kind):
 each_item_in_step = tallystick.step(name="each-item", attempts=1)(each_item)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def works_on_items(agent, kind, in_step):
     await (each_item_in_step if in_step else each_item)(kind)
     await agent.ask("Anything else?", as_type=str)
@@ -660,7 +660,7 @@ async def test_each_item_ends_up_with_its_own_outcomes(cluster, client, kind, in
     assert (await run.info()).warnings == ()
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def waits_in_handler(agent):
     try:
         await reserve("hotel")
@@ -691,7 +691,7 @@ async def pay_item(name, *, effect_key):
     attempted(name)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def pays_items(agent):
     errors = []
     try:
@@ -792,7 +792,7 @@ async def count_rows(table, state):
     state["rows"] = 5
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def resets_count(agent):
     try:
         await research()

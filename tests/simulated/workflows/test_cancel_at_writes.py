@@ -21,7 +21,7 @@ async def free(agent, how):
         await agent.update({"r7": "free"})
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def use(agent, how):
     try:
         await note("cleaned")
@@ -55,7 +55,7 @@ async def test_a_write_in_finally_survives_a_cancel_during_a_partition(cluster, 
         assert (await run.status(), happened) == ("cancelled", ["cleaned", "in finally"])
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def count(agent):
     await agent.update({"counted": []})
     try:
@@ -77,7 +77,7 @@ async def test_a_loop_of_writes_gets_the_cancel_once_its_open_write_is_stored(cl
     assert happened == ["called"] * len((await client.agent("a").get_state())["counted"]) + ["cleanup"]
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def book(agent):
     try:
         while True:

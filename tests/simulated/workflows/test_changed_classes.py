@@ -84,7 +84,7 @@ async def test_a_strict_run_takes_an_argument_unless_its_field_is_renamed(cluste
             happened.append(refund)
 
         pay.__annotations__ = {"refund": kind}
-        return tallystick.workflow(name="pay", strict=True)(pay)
+        return tallystick.workflow(name="pay")(pay)
 
     kind, make = renamed(is_new=False)
     run = await client.agent("a").start(paying(kind), make())

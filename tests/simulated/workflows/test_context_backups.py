@@ -21,7 +21,7 @@ from tests.simulated.workflows.harness import simulated
 pytestmark = pytest.mark.slow
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def edits_during_backup(agent):
     for number in range(4):
         await agent.edit_context("plan", lambda plan, number=number: plan.list("items").append(number))

@@ -150,7 +150,7 @@ async def test_an_edit_that_changes_a_variable_is_refused(cluster, client):
     assert await client.stored_context("plan").to_json() == {"items": ["done"]}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def edits_with_rewritten_lambda(agent):
     happened.append("began")
     if len(happened) == 1:
@@ -163,7 +163,7 @@ async def edits_with_rewritten_lambda(agent):
 
 @pytest.mark.parametrize(("decision", "items"), [("keep", ["old"]), ("repeat", ["old", "new"])])
 @simulated(contexts=True)
-async def test_a_rewritten_lambda_holds_a_strict_run(cluster, client, decision, items):
+async def test_a_rewritten_lambda_holds_a_run(cluster, client, decision, items):
     async with client.worker(edits_with_rewritten_lambda):
         run = await client.agent("ann").start(edits_with_rewritten_lambda)
         await asyncio.sleep(20)
@@ -341,10 +341,6 @@ async def test_each_attempt_at_a_step_reads_again(cluster, client):
     assert await client.agent("ann").run(reads_in_step) == {"items": [1]}
 
 
-
-
-
-
 @tallystick.workflow
 async def claims_on_board(agent, board):
     await agent.claim("plan", board, "t1")
@@ -357,7 +353,7 @@ async def test_a_claim_needs_a_valid_name_of_a_board(cluster, client):
             await client.agent("ann").run(claims_on_board, board)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def is_held_before_its_wait(agent):
     try:
         await agent.edit_context("plan", partial(add_item, len(happened)))
@@ -385,9 +381,7 @@ async def test_a_value_that_comes_in_time_counts_for_a_held_run(cluster, client)
         assert await run.result() == 1
 
 
-
-
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def marks_task(agent):
     for status in ["claimed", "working"] if happened else ["working"]:
         await agent.edit_context("plan", partial(add_item, status), key="task")
@@ -404,7 +398,7 @@ async def test_an_inserted_edit_with_the_same_key_does_not_repeat_the_stored_one
         assert (await is_held(run)).divergence.code == "new_call"
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def marks_start_and_end(agent):
     if not happened:
         await agent.edit_context("plan", partial(add_item, "started"), key="task")
@@ -422,7 +416,7 @@ async def test_a_run_is_held_before_a_removed_edit_leaves_its_result_to_a_later_
         await (is_held(run) if removes else run.result(timeout_s=60))
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def reads_before_and_after(agent):
     await agent.edit_context("plan", partial(add_item, "started"))
     if not happened:

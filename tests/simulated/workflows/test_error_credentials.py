@@ -74,7 +74,7 @@ async def find():
     raise OSError(f"403 for url: {URL}")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def report(agent):
     try:
         await find()

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 async def charge(text, *, effect_key): ...
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def asks_by_id(agent):
     await charge(prompt())
     return await agent.ask("Pay?", id="pay")

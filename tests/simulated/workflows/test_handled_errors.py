@@ -306,8 +306,8 @@ async def test_a_retry_warns_of_an_outcome_that_was_meant_for_other_work(cluster
 
 
 @simulated()
-async def test_a_strict_retry_is_held_before_an_item_takes_the_call_of_a_later_chunk(cluster, client):
-    async with client.worker(numbers_chunks, strict=True):
+async def test_a_retry_is_held_before_an_item_takes_the_call_of_a_later_chunk(cluster, client):
+    async with client.worker(numbers_chunks):
         await has_status(run := await client.agent("a").start(numbers_chunks), "failed")
         deployed["mended"] = True
         await run.retry()
@@ -324,7 +324,7 @@ async def ship_known(parcel, *, effect_key):
         raise LookupError if parcel else ConnectionError
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def skips_unknown_parcels(agent):
     errors = []
     for parcel in range(2):

@@ -56,7 +56,7 @@ async def pay_once(payout, *, effect_key):
     happened.append("paid")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def handles(agent, how, ibans, *, is_once=False):
     for iban in ibans:
         await (pay_once if is_once else balance)(HIDING[how](iban))
@@ -104,7 +104,7 @@ async def pay(payout: Payout, *, effect_key):
     happened.append(payout.method.iban)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def gains_a_payout(agent):
     for iban in ["DE2"] if prompt() == "old prompt" else ["DE1", "DE2"]:
         await pay(HIDING["subclass"](iban))

@@ -48,7 +48,7 @@ def payer(name):
     return pay
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def pays(agent, how, later):
     for name in "b" if prompt() == "old prompt" else later:
         await {"method": Account(name).pay, "nested": Tenant(name).pay, "closure": payer(name)}[how]()
@@ -71,7 +71,7 @@ class Box:
         self.content = content
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def hands_in(agent, later):
     for name in "b" if prompt() == "old prompt" else later:
         await agent.edit_context("plan", partial(append_text, Box(Box(name))))
@@ -102,7 +102,7 @@ class Counter:
         happened.append("paid")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def counts(agent):
     counter = Counter()
     for _ in range(2):

@@ -180,7 +180,7 @@ async def draft_and_mail(to, text):
     await mail(to, text)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def mails(agent, limits):
     steps = enumerate(tallystick.step(limit=each)(draft_and_mail) for each in LIMITS[limits])
     await asyncio.gather(*(step(to, "deployed" in happened) for to, step in steps))

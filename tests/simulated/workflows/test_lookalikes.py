@@ -68,7 +68,7 @@ async def book_untyped(entry, *, effect_key):
     happened.append(type(entry).__name__)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def books_once(agent, pair, places, how="call"):
     for entry in (PAIRS[pair][at] for at in places):
         await {"call": book_once, "done": book_once.done, "untyped": book_untyped}[how](entry)
@@ -129,7 +129,7 @@ async def describe(entry: Charge | Refund):
     return type(entry).__name__
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def gains_a_refund(agent, how):
     step = {"effect": book, "untyped": book_anything, "plain": describe}[how]
     results = [await step(kind(7)) for kind in ([Charge] if prompt() == "old prompt" else [Refund, Charge])]
@@ -145,8 +145,6 @@ async def after_deploy(client, how):
     return run
 
 
-
-
 @pytest.mark.parametrize("how", ["effect", "untyped", "plain"])
 @simulated()
 async def test_an_inserted_call_with_another_class_is_held_and_then_made(cluster, client, how):
@@ -156,8 +154,6 @@ async def test_an_inserted_call_with_another_class_is_held_and_then_made(cluster
         await run.resolve("repeat")
         results = await run.result(timeout_s=900)
     assert results == ["Refund", "Charge"] if how == "plain" else sent() == ["Charge", "Refund"]
-
-
 
 
 async def handles(agent, entry: Charge | Refund):
@@ -226,7 +222,7 @@ async def pay(month, *, effect_key):
     happened.append("paid")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def pays(agent, period: NEW):
     await pay(period.month)
     if "outage" in happened:
@@ -270,7 +266,7 @@ async def test_a_repeated_call_gets_its_stored_argument_as_an_object_without_an_
     assert happened == [1, 1]
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def asks(agent, own_id):
     await agent.ask("Which period?", id=own_id, as_type=OLD if prompt() == "old prompt" else NEW)
     await agent.ask("Which period?", id=own_id, as_type=Charge)
@@ -296,7 +292,7 @@ async def pay_salary(name, *, effect_key):
         raise ConnectionError
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def payroll(_agent, given):
     amounts = given[0]["amounts"] if isinstance(given, list) else given
     for name in amounts:

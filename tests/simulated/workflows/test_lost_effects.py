@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = {}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def program(agent):
     return await PROGRAM["body"](agent)
 

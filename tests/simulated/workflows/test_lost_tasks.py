@@ -61,7 +61,7 @@ EFFECTS = {
 WORK = BY_ORDER | EQUAL | BY_TASK | EFFECTS
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def member(agent, kind, tasks):
     for task in tasks:
         with suppress(tallystick.StaleOwner):
@@ -130,10 +130,8 @@ async def test_the_effect_of_the_next_task_is_made_after_one_decision(cluster, c
 
 
 @simulated(contexts=True)
-async def test_the_hold_before_a_turn_that_may_be_the_next_tasks_does_not_speak_of_a_deploy(cluster, client):
+async def test_a_turn_whose_key_names_the_next_task_continues(cluster, client):
     async with retried(client, "tool with another key") as run:
-        assert "deploy" not in (await is_held(run)).detail.lower()
-        await run.resolve("repeat")
         assert await run.result(timeout_s=300) == "b"
 
 

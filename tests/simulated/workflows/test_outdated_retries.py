@@ -65,8 +65,8 @@ async def refund(agent, way="identified"):
 @pytest.mark.parametrize("way", ["identified", "inside", "once"])
 @pytest.mark.parametrize(("has_happened", "paid"), [(False, 40), (True, 4000)])
 @simulated()
-async def test_a_strict_retry_asks_before_it_uses_the_earlier_arguments(cluster, client, way, has_happened, paid):
-    async with client.worker(refund, strict=True):
+async def test_a_retry_asks_before_it_uses_the_earlier_arguments(cluster, client, way, has_happened, paid):
+    async with client.worker(refund):
         run = await failed_and_retried(client, refund, way, amount=40)
         await cluster.sleep(60)
         (question,) = [each async for each in client.questions()]
@@ -90,7 +90,7 @@ async def pay_with_read_key(order, amount):
     await transfer(order, amount, effect_key=tallystick.current_run().effect_key)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def refund_with_read_key(agent):
     await pay_with_read_key(7, world["amount"])
 
@@ -167,8 +167,8 @@ async def payout(agent, way):
 @pytest.mark.parametrize("way", ["read", "once", "inside", "step"])
 @pytest.mark.parametrize("goes_on", [False, True])
 @simulated()
-async def test_a_strict_retry_is_held_in_a_mutex_that_it_has_given_up(cluster, client, way, goes_on):
-    async with client.worker(payout, strict=True):
+async def test_a_retry_is_held_in_a_mutex_that_it_has_given_up(cluster, client, way, goes_on):
+    async with client.worker(payout):
         run = await failed_and_retried(client, payout, way)
         assert "has given up that mutex" in (await is_held(run)).detail
         assert [each async for each in client.permits(MUTEX)] == []
@@ -208,7 +208,7 @@ async def keeps_its_permit():
     await reads_and_fails_once()
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def attempts(agent, keeps_permit):
     await (keeps_its_permit() if keeps_permit else is_repeated())
 
@@ -255,7 +255,7 @@ async def mail(number):
     happened.append(number)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def mails(agent):
     async with asyncio.TaskGroup() as group:
         group.create_task(fails())
@@ -294,7 +294,7 @@ async def test_a_plain_run_mentions_an_undo_without_a_key(cluster, client, caplo
     assert "note after the error that ended it" in caplog.text
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def serves_tickets(agent):
     async def model(ticket):
         if ticket == 0:

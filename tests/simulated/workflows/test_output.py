@@ -216,7 +216,7 @@ async def draft_inside(prompt, seconds):
     await draft(prompt, seconds)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def drafts(agent, seconds, is_inside):
     await (draft_inside if is_inside else draft)(prompt(), seconds)
     await agent.sleep(60)

@@ -26,7 +26,7 @@ def _replays_give_no_warning(caplog):
     assert [each.message for each in caplog.get_records("call") if each.name in loggers] == []
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def racing(agent):
     PROGRAM["executions"] += 1
     result = to_json(await PROGRAM["function"](agent))

@@ -104,7 +104,7 @@ async def chooses(agent) -> Order:
     return {}
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def extracts(agent):
     (cart,), order = await extract(), await look_up("north")
     chosen = await (await agent.client.agent("b").start(chooses)).result()

@@ -45,7 +45,7 @@ EFFECTS = {
 }
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def assists(agent, effect):
     await pay("hangs" if effect == "interrupted" else 0)
     for _ in range(2):

@@ -79,7 +79,7 @@ async def mail_and_more():
     await note("more")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def failing(agent, shape):
     siblings = {
         "plain": lambda: [mail()],

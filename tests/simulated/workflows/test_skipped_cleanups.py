@@ -50,7 +50,7 @@ CLEANUPS = {
 }
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def saga(agent, cleanup, fails):
     try:
         if fails:
@@ -99,7 +99,7 @@ async def close_slowly(how):
         return "handled"
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def siblings(agent, how):
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(fetch("late")), group.create_task(close_slowly(how))]
@@ -133,7 +133,7 @@ async def book_and_wait():
         raise
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def undoes_in_a_step(agent):
     async with asyncio.TaskGroup() as group:
         group.create_task(fetch("late"))
@@ -171,7 +171,7 @@ async def book_for_a_while():
         await book("released")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def gathers(agent, has_cleanup):
     await asyncio.gather(fetch("early"), book_for_a_while() if has_cleanup else pay_back())
 
@@ -207,7 +207,7 @@ async def arrange(has_effect):
     await (book("booked") if has_effect else note("looked"))
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def arranges(agent, has_effect, is_replayed):
     async def hotel():
         await arrange(has_effect)

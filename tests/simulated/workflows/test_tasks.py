@@ -174,7 +174,7 @@ async def test_a_task_that_keeps_a_waiting_run_on_its_worker_for_long_is_warned_
 SLOTS = asyncio.Semaphore()
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def sharing_slots(agent):
     async def approved(order):
         async with SLOTS:
@@ -313,7 +313,7 @@ async def fetch_page(number):
     return number
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def with_eager_tasks(agent):
     async def fetch_later(number):
         page = await fetch_page(number)

@@ -56,7 +56,7 @@ PLACES = {
 }
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def moves(agent, place, error, cleanup):
     try:
         await PLACES[place](error, cleanup)

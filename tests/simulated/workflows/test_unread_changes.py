@@ -52,12 +52,12 @@ def extend_text(plan, text):
     plan.text("draft").set(str(plan.text("draft")) + text)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def write(agent, how, text):
     await agent.edit_context("plan", lambda plan: globals()[how](plan, text), key=text)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def revise(agent, how, *, waits_for_value=False):
     await agent.read_context("plan")
     await agent.edit_context("plan", lambda plan: globals()[how](plan, "working"), key="begin")
@@ -116,7 +116,7 @@ def add_own_task(plan, name):
     plan.board("tasks").add(f"{name}{len(plan.board('tasks'))}")
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def count(agent, how):
     name = agent.name
     for number in range(5):

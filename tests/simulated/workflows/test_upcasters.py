@@ -16,7 +16,7 @@ def tags_as(value):
     return [upcaster("state of account", from_version=1)(lambda state: {**state, "tags": {"new": value}})]
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def take_fees(agent):
     state = await agent.get_state()
     for _ in range(2):

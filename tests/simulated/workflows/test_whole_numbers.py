@@ -44,7 +44,7 @@ async def ship(order): ...
 @pytest.mark.parametrize("installed", [(False, True, True), (True, False, True), (False,) * 3, (True,) * 3])
 @simulated()
 async def test_a_run_finds_its_calls_with_and_without_pydantic(cluster, client, monkeypatch, installed, asks_done):
-    @tallystick.workflow(strict=True)
+    @tallystick.workflow
     async def buy(agent, asks_done):
         if asks_done:
             await ship.done(1)

@@ -20,7 +20,7 @@ async def refund_without_key(order, amount):
     happened.append((order, amount))
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def refunds(agent, amount, has_key=True, asks=False):
     refund = refund_with_key if has_key else refund_without_key
     if not (asks and await refund.done(7)):
@@ -73,7 +73,7 @@ async def handle_request(amount):
     await refund_with_key(7, amount)
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def handles_requests(agent, amounts):
     for amount in amounts:
         await handle_request(amount)
