@@ -88,6 +88,9 @@ class TurnSession:
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         limit = resolve_session_limit(limit, self.session_settings)
+        if limit not in self._earlier and None in self._earlier and not self._loop.has_begun("session/read", limit):
+            # The SDK looks at the last items after some errors, which a replay may meet in another place.
+            self._earlier[limit] = self._earlier[None]
         if limit not in self._earlier:
             items = await self._read(limit)
             if limit is None:  # The whole history would make each turn larger than the one before.
