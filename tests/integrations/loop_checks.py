@@ -60,8 +60,8 @@ async def outcome_of(run):
             return await run.result(timeout_s=100)
         except TimeoutError:
             await check_not_held(run)
-            if (await run.status()).has_ended:
-                raise
+            if (await run.status()).has_ended:  # The timeout may be the run's own error.
+                return await run.result()
 
 
 def execute(body, answers=(), deploy=lambda: None, retries=0):
@@ -393,7 +393,7 @@ class LoopChecks(SubagentLimits):
         async def other() -> None: ...
 
         versions = iter([None])
-        with held("missing_call"):
+        with held("(missing_call|new_error)"):  # OpenAI's SDK raises an error for an unknown tool.
             execute(lambda _: self.say("buy", pay=next(versions, other), asks=False))
         assert list(world.bank.values()) == [9, 9, -5]
 
