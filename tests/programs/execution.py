@@ -7,8 +7,7 @@ Tallystick can't tell equal calls apart by it, but the checks can.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Protocol
 
@@ -183,12 +182,14 @@ async def _race(statement: Statement, calls: Calls, place: Place, last: str) -> 
     return calls.winner(place.site(statement), ended[0])
 
 
-@asynccontextmanager
-async def _competing(blocks: Sequence[Block], calls: Calls, place: Place, last: str) -> AsyncIterator[list[_Task]]:
-    """Start a task for each block, and leave none behind."""
-    tasks = [asyncio.create_task(_compete(at, block, calls, place, last)) for at, block in enumerate(blocks)]
+async def _beside(
+    statement: Statement, calls: Calls, place: Place, last: str, body: Callable[[list[_Task]], Awaitable[str]]
+) -> str:
+    """Give a body a task for each block but the last, and leave none of them behind."""
+    blocks = enumerate(statement.blocks[:-1])
+    tasks = [asyncio.create_task(_compete(at, block, calls, place, last)) for at, block in blocks]
     try:
-        yield tasks
+        outcome = await body(tasks)
         await asyncio.wait(tasks)
     except asyncio.CancelledError:
         for task in tasks:
@@ -199,24 +200,31 @@ async def _competing(blocks: Sequence[Block], calls: Calls, place: Place, last: 
             await asyncio.gather(*tasks, return_exceptions=True)
     for task in tasks:
         task.result()
+    return outcome
 
 
 async def _wait(statement: Statement, calls: Calls, place: Place, last: str) -> str:
     """Execute the last block as soon as one of the others has ended, beside those that haven't."""
-    async with _competing(statement.blocks[:-1], calls, place, last) as tasks:
+
+    async def after_first(tasks: list[_Task]) -> str:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         first = calls.winner(place.site(statement), "&".join(sorted(task.result() for task in done)))
         return await caught(execute(statement.blocks[-1], calls, place, first))
 
+    return await _beside(statement, calls, place, last, after_first)
+
 
 async def _as_completed(statement: Statement, calls: Calls, place: Place, last: str) -> str:
     """Execute the last block for each of the others, in the order in which they end."""
-    async with _competing(statement.blocks[:-1], calls, place, last) as tasks:
+
+    async def after_each(tasks: list[_Task]) -> str:
         for number, ended in enumerate(asyncio.as_completed(tasks)):
             inner = place.in_round(number)
             outcome = calls.winner(inner.site(statement), await ended)
-            last = await caught(execute(statement.blocks[-1], calls, inner, outcome))
-    return last
+            outcome = await caught(execute(statement.blocks[-1], calls, inner, outcome))
+        return outcome
+
+    return await _beside(statement, calls, place, last, after_each)
 
 
 async def _wait_for(statement: Statement, calls: Calls, place: Place, last: str) -> str:

@@ -96,8 +96,11 @@ class Survey:
             in_calls: also look at the tasks that are in calls.
         """
         tasks = self._own if in_calls else self.between_calls
-        of_tasks = (_has_time_limit(each) for task in tasks for each in self._coroutines(task))
-        return any(map(_waits_with_timeout, self._thread_frames())) or any(of_tasks)
+        return any(map(_waits_with_timeout, self._thread_frames())) or any(map(self.is_timed, tasks))
+
+    def is_timed(self, task: _Task | None) -> bool:
+        """Do the same for one task."""
+        return task in self._own and any(map(_has_time_limit, self._coroutines(task)))
 
     def wake_ups(self) -> list[_Future]:
         """Return the futures that the tasks between calls wait for."""

@@ -47,6 +47,7 @@ from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
 from tallystick.runs.tracebacks import described
 
 if TYPE_CHECKING:
+    from tallystick._inspection.tasks import Survey
     from tallystick.runs.replay import Replay
     from tallystick.runs.step_function import StepCall
 
@@ -392,11 +393,7 @@ class Journal:
 
     def _patience_s(self, scope: Scope, cursor: Cursor) -> float:
         waiters, control, survey = cursor.waiters(), self._replay.control, rest.survey_of(scope)
-        if cursor.keeps_order and rest.lacks_places(scope, survey):
-            cursor.keeps_order = False
-            for each in waiters:
-                if each.call and each.call.has_outcome and not self.is_cut(each.call.name):
-                    each.release()
+        self._let_outcomes_pass(scope, cursor, waiters, survey)
         if not waiters or scope.order.is_busy or any(each.released.done() for each in waiters):
             return math.inf
         calls = [each.call for each in waiters if each.call] + [*self._resting.intersection(scope.calling)]
@@ -409,6 +406,23 @@ class Journal:
         may_be_cut = any((stored := self._history.find(each.name)) and stored.is_old for each in calls)
         patience_s = rest.patience_s(scope, survey, calls, expects_cut=bool(cuts_s), may_be_cut=may_be_cut)
         return patience_s + max(cuts_s, default=0)
+
+    def _let_outcomes_pass(self, scope: Scope, cursor: Cursor, waiters: Sequence[_Waiter], survey: Survey) -> None:
+        """Release the stored outcomes whose wait would keep the code from repeating its history."""
+        if cursor.keeps_order and rest.lacks_places(scope, survey):
+            # The missing call may yet come from a busy task, or from one that waits for the answer of `patched`.
+            is_recent = scope.run.loop.time() - cursor.moved_s < rest.UNSEEN_S
+            is_busy = is_recent and (scope.order.is_busy or bool(survey.left_to_chance()))
+            has_patch = any(each.call and each.call.label == PATCHED for each in waiters)
+            cursor.keeps_order = is_busy or (has_patch and not survey.count_at_work())
+        if cursor.keeps_order and not self._awaits_cut(scope):
+            return
+        for each in waiters:
+            if not ((call := each.call) and call.has_outcome) or self.is_cut(call.name):
+                continue
+            # A time limit around this call could end before the one that the replay is waiting for.
+            if not cursor.keeps_order or survey.is_timed(scope.calling.get(call)):
+                each.release()
 
     def _difference(self, scope: Scope, cursor: Cursor, waiters: Sequence[_Waiter]) -> Difference:
         left = [each for each in reversed(cursor.required) if each.id not in scope.asked]
@@ -453,7 +467,9 @@ class Journal:
     def call_is_cut(self, call: Call, after_s: float) -> None:
         """Note that the code has cancelled a call. A replay waits for the same cut, without making the call."""
         scope = call.caller.scope
-        if (note := self._cut_of(call.name)) is None and call.is_admitted and not self.is_behind(scope):
+        is_made = call.is_admitted and not self.is_behind(scope)
+        is_delayed = not call.has_outcome and self._awaits_cut(scope)
+        if (note := self._cut_of(call.name)) is None and (is_made or is_delayed):
             note = self._notes.add(CUT, digest_of(call.name), {**call.record, "after_s": round(after_s, 3)})
             self.call_has_failed(call, note)
         scope.last_cuts += filter(None, [note])
@@ -481,6 +497,11 @@ class Journal:
     def is_cut(self, name: str) -> bool:
         """Return whether the code has cut a call off, and hasn't made it again since."""
         return self._cut_of(name) is not None and self._notes.get(OPENED, _again_key(name)) is None
+
+    def _awaits_cut(self, scope: Scope) -> bool:
+        """Return whether the replay is waiting for the code to cut a call off again."""
+        waiting = (each for each in scope.calling if not each.is_admitted)
+        return self._notes.has_any(CUT) and any(self._cut_of(each.name) for each in waiting)
 
     def _cut_of(self, name: str) -> Note | None:
         return self._notes.get(CUT, digest_of(name)) if self._notes.has_any(CUT) else None

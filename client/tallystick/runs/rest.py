@@ -31,7 +31,10 @@ def survey_of(scope: Scope) -> Survey:
     if run.survey and not scope.inside:
         return run.survey()
     calls = {task: 1 for task in (*scope.calling.values(), *scope.ending) if task is not None}
-    threads = [*scope.threads.copy().values(), *filter(None, [scope.thread])]
+    pooled = scope.threads.copy()
+    # A thread that waits for a pool to shut down continues only after that pool's tasks.
+    threads = [*pooled.values(), *filter(None, [scope.thread])]
+    threads = [each for each in threads if run.awaited_tasks.get(each, set()).isdisjoint(pooled)]
     started = run.tasks if run.workflow else asyncio.all_tasks(run.loop)
     main = scope.task if assumptions.hold() else None
     return Survey(

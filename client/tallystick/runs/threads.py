@@ -161,7 +161,7 @@ class RunExecutor(ThreadPoolExecutor):
         if wait and _would_block_steps(self._unfinished):
             super().shutdown(wait=False, cancel_futures=True)
             raise RuntimeError(_BLOCKS_LOOP)
-        if not wait or scope is None or scope.inside or not scope.run.workflow or running_loop():
+        if not wait or scope is None or running_loop():
             super().shutdown(wait, cancel_futures=cancel_futures)
             return
         scope.run.awaited_tasks[thread] = self._unfinished
@@ -169,6 +169,8 @@ class RunExecutor(ThreadPoolExecutor):
             super().shutdown(cancel_futures=cancel_futures)
         finally:
             del scope.run.awaited_tasks[thread]
+        if scope.inside or not scope.run.workflow:
+            return
         if not scope.run.has_ended:  # The code behind the wait must not take suspended tasks for finished ones.
             cast("Any", scope.run.execution).suspension.raise_if_over()
         if sys.exception() is None:

@@ -59,7 +59,7 @@ async def test_outcomes_reach_the_code_one_at_a_time_and_in_stored_order(tmp_pat
         for _ in range(2):
             with pytest.raises(Killed):
                 await agent.run(buy)
-        steps = [each async for each in agent.steps.list() if ":offer:" in each.name]
+        steps = [each async for each in agent.steps.list(results=True) if ":offer:" in each.name]
         await agent.run(buy)
     completed = [each for each in steps if each.status is tallystick.StepStatus.COMPLETED]
     stored = [each.result for each in sorted(completed, key=lambda each: each.ended_seq)]

@@ -416,6 +416,36 @@ def test_a_call_that_wait_for_has_cut_off_times_out_again_without_being_made(wor
     assert world.effects == ["asked", "fallback"]
 
 
+@pytest.mark.parametrize("killed_in", [None, 7])
+def test_the_wait_for_a_cut_does_not_let_the_stored_calls_of_another_task_time_out(world, killed_in):
+    @step
+    async def page(number):
+        await asyncio.sleep(0.8)
+        if number == killed_in:
+            world.kill()
+        return number
+
+    async def within(limit_s, call, name):
+        try:
+            return await asyncio.wait_for(call, limit_s)
+        except TimeoutError:
+            await world.do(f"no {name}")
+
+    async def pages():
+        return [await within(1, page(number), number) for number in range(9)]
+
+    async def work(agent):
+        results.append(await asyncio.gather(within(5, world.flaky("quote", 60), "quote"), pages()))
+        world.kill(2)
+        world.kill(1)
+
+    results = []
+    assert world.play(work) == ["Killed", "Killed", "ok"]
+    assert results[-2] == results[-1]
+    assert results[-1][1][:7] == list(range(7))
+    assert killed_in or world.effects == ["no quote"]
+
+
 def test_a_key_without_once_per_is_that_of_one_call_in_one_run(world):
     @step
     async def tool(name, *, effect_key):
