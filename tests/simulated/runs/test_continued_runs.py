@@ -446,6 +446,29 @@ def test_the_wait_for_a_cut_does_not_let_the_stored_calls_of_another_task_time_o
     assert killed_in or world.effects == ["no quote"]
 
 
+def test_another_attempt_at_a_step_does_not_let_a_renamed_call_beside_it_happen_again(world):
+    @step(attempts=2, backoff=lambda _: 5)
+    async def outer():
+        with suppress(ConnectionError):
+            await world.flaky("bad")
+        if not world.effects:
+            raise KeyError
+
+    async def pay(*, effect_key):
+        world.effects.append("paid")
+
+    async def pay_in_pause():
+        await asyncio.sleep(1)
+        await step(name=f"pay-{min(world.execution, 2)}")(pay)()
+
+    async def work(agent):
+        await asyncio.gather(outer(), pay_in_pause())
+        world.kill()
+
+    assert world.play(work, executions=2) == ["Killed", "Conflict"]
+    assert world.effects == ["paid"]
+
+
 def test_a_key_without_once_per_is_that_of_one_call_in_one_run(world):
     @step
     async def tool(name, *, effect_key):

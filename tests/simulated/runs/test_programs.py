@@ -100,13 +100,6 @@ def test_a_cut_call_is_not_made_again_if_its_fallback_has_tasks_of_its_own():
 
 
 @pytest.mark.slow
-def test_a_failure_inside_a_step_makes_no_call_beside_that_step_spare():
-    fallback = ("gather", [("nested", ["plain"])], [("thread", ["plain"])])
-    for seed in range(8):
-        passes(seed, ["everywhere"], block_of(("wait_for", ["stalled"], [fallback])))
-
-
-@pytest.mark.slow
 def test_outcomes_keep_their_order_while_a_task_with_a_semaphore_waits_in_patched():
     group = ("task_group", ["keyed", "retried"], ["ask", "plain"])
     passes(10158, ["patched"], block_of(("gather", [("semaphore", [group], ["plain"], ["plain"])], ["plain"])))
