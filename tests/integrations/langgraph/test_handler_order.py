@@ -10,6 +10,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.changed_checks import after_kill_in_tool
+from tests.integrations.deploys import is_held
 from tests.integrations.langgraph import test_run_graph_budgets as budgets
 from tests.integrations.langgraph.test_run_graph import State
 from tests.integrations.loop_checks import execute
@@ -62,11 +63,7 @@ def test_the_start_of_a_tool_is_stored_before_it_runs():
 
         await run_graph(agent, nested(guarded), {"messages": []})
 
-    async def warnings_of(run):
-        await run.result(timeout_s=60)
-        return (await run.info()).warnings
-
-    assert ["had begun tool/pay" in each for each in after_kill_in_tool(turn, warnings_of)] == [True]
+    assert after_kill_in_tool(turn, is_held).divergence.stored_call == "tool/pay"
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tallystick.testing import SimCluster
-from tests.integrations.deploys import is_held
+from tests.integrations.deploys import code, is_held
 from tests.simulated.workflows.harness import has_status
 
 pydantic_ai = pytest.importorskip("pydantic_ai")
@@ -67,20 +67,19 @@ async def answer(client, value):
 @pytest.mark.parametrize("is_subagent", [False, True])
 @pytest.mark.parametrize("outcome", ["rollback", "repeat"])
 def test_a_ported_agent_does_not_pay_again_unnoticed(old, new, is_subagent, outcome):
-    paid, deployed = [], old
+    paid, code.prompt = [], "old"
 
     async def work():
-        await pay_with(deployed, paid, asks=deployed == old)
+        await pay_with(old if code.prompt == "old" else new, paid, asks=code.prompt == "old")
 
     body = (lambda: call_as_tool("lead", work)) if is_subagent else work
 
     async def check(client, run):
-        nonlocal deployed
-        deployed = new
+        code.prompt = "new"
         await answer(client, value=True)
         assert ((await is_held(run)).divergence.code, paid) == ("new_call", [old])
         if outcome == "rollback":
-            deployed = old
+            code.prompt = "old"
             await run.retry()
         while outcome == "repeat" and (info := await run.info()).is_held:
             await run.resolve("repeat", hold=info.hold)
@@ -132,8 +131,9 @@ def test_cancelling_the_held_run_does_not_let_it_pay(old, new, is_subagent):
         await asyncio.sleep(50)
         await run.cancel()
         await asyncio.sleep(50)
-        assert (await run.info()).is_held
-        await run.cancel(force=True)
+        if not is_subagent:  # A cancel waits only for the history of the workflow's own code.
+            assert (await run.info()).is_held
+            await run.cancel(force=True)
         await has_status(run, "cancelled")
         assert paid == [old]
 

@@ -140,7 +140,7 @@ async def test_an_edge_that_has_failed_is_tried_again(ann):
 @pytest.mark.parametrize("is_nested", [False, True])
 async def test_a_turn_whose_node_is_gone_fails_until_it_is_back(ann, is_nested):
     def build(name):
-        graph = chain(**{name: lambda state: {"messages": [str(interrupt("Send?"))]}}).compile()
+        graph = chain(**{name: lambda state: {"messages": [str(interrupt("Send?"))]}}).compile(name="mail")
         return chain(inner=graph).compile() if is_nested else graph
 
     run = await suspended(await start(ann, build("review")))
