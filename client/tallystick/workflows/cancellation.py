@@ -234,7 +234,7 @@ class Cancellation:
         return math.inf if self._earlier is None else self._earlier.seq
 
     def is_cut(self, call: Call) -> bool:
-        """Return whether the code has caused the `CancelledError` of a call, and neither the run's cancel nor a step."""
+        """Return whether the code has caused a call's `CancelledError`, and neither the run's cancel nor a step."""
         is_reached = self._outermost.get(call.name, call.key) in self._reached
         return not (is_reached or self._notes.get(CANCELLED, _own_key(call)))
 

@@ -296,6 +296,7 @@ async def test_a_run_that_has_cleaned_up_and_misses_that_place_later_is_held(clu
         run = await client.agent("a").start(erratic)
         await asyncio.sleep(1)
         await run.cancel()
+        await asyncio.sleep(600)
         assert (await is_held(run)).divergence.code == "missing_call"
 
 

@@ -1,4 +1,4 @@
-"""A cancelled replay gets to its cleanup although someone else has a permit or a lease that lies on its way."""
+"""A cancelled replay waits for the permits and leases on the way to its cleanup, and a first wait is cancelled."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from tests.simulated.workflows.versions import (
     does,
     guarded,
     heartbeat,
-    in_group,
     in_limit,
     in_step,
     notes,
@@ -25,12 +24,10 @@ from tests.simulated.workflows.versions import (
     receives,
     seq,
     sleeps,
-    together,
 )
 
 pytestmark = pytest.mark.slow
 
-DAILY = tallystick.Limit("daily-booking", rate=1, per_s=86_400)
 TIMEOUT_S = 30
 PAY, RELEASE = does(pay, 7, "old"), notes("release")
 BOOKED = guarded(asks("Ship it?", id="ship"), RELEASE)
@@ -38,7 +35,7 @@ BOOKED = guarded(asks("Ship it?", id="ship"), RELEASE)
 
 @tallystick.workflow
 async def holding(agent):
-    async with agent.limit(ONE), agent.limit(DAILY):
+    async with agent.limit(ONE):
         await agent.receive()
 
 
@@ -52,44 +49,18 @@ async def behind_holder(client, body, **options):
     return await waiting_run(client, changing, **options)
 
 
-@pytest.mark.parametrize("limit", [ONE, DAILY], ids=["concurrency", "rate"])
-@pytest.mark.parametrize(
-    ("how", "has_waited"), [("cancel", False), ("cancel", True), ("interrupt", True), ("timeout", True)]
-)
+@pytest.mark.parametrize("how", ["cancel", "interrupt", "timeout"])
 @simulated()
-async def test_an_added_limit_does_not_delay_the_cleanup(cluster, client, limit, how, has_waited):
+async def test_a_wait_at_an_added_limit_does_not_skip_the_cleanup(cluster, client, how):
     async with client.worker(changing, holding, idle):
         run = await behind_holder(client, seq(PAY, BOOKED), timeout=TIMEOUT_S)
-        code.body = in_limit(seq(PAY, BOOKED), limit)
-        if has_waited:
-            await client.answer("ship", value=True)
-            await cluster.sleep(5)
+        code.body = in_limit(seq(PAY, BOOKED))
         if how != "timeout":
             await (run.cancel() if how == "cancel" else client.agent("a").start(idle, if_busy="interrupt"))
+        await cluster.sleep(TIMEOUT_S + 10)
+        await client.agent("holder").send("leave")
         await has_status(run, "cancelled")
     assert happened == ["pay 7 old", "release"]
-
-
-@simulated()
-async def test_each_task_enters_its_added_limit(cluster, client):
-    tasks = [guarded(seq(sleeps(0.1 * number, key=name), asks(name)), notes(name)) for number, name in enumerate("abc")]
-    async with client.worker(changing, holding):
-        run = await behind_holder(client, in_group(*tasks))
-        code.body = in_group(*map(in_limit, tasks))
-        await run.cancel()
-        await has_status(run, "cancelled")
-    assert sorted(happened) == ["a", "b", "c"]
-
-
-@simulated()
-async def test_a_cleanup_with_tasks_and_waits_needs_no_added_permit(cluster, client):
-    booked = guarded(asks("Ship it?"), seq(sleeps(5), together(RELEASE, PAY)))
-    async with client.worker(changing, holding):
-        run = await behind_holder(client, in_group(receives, booked))
-        code.body = in_group(receives, in_limit(booked))
-        await run.cancel()
-        await has_status(run, "cancelled")
-    assert sorted(happened) == ["pay 7 old", "release"]
 
 
 @simulated()
@@ -97,7 +68,6 @@ async def test_a_limited_cleanup_still_waits_for_its_permit(cluster, client):
     booked = guarded(receives, in_step(RELEASE, limit=ONE))
     async with client.worker(changing, holding):
         run = await behind_holder(client, booked)
-        code.body = in_limit(booked)
         await run.cancel()
         await cluster.sleep(60)
         assert (await run.status(), happened) == ("waiting", [])

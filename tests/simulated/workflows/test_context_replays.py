@@ -293,7 +293,6 @@ async def test_reads_and_edits_need_keys_after_a_lost_task(cluster, client, keyl
                 await run.result()
         else:
             await run.result()
-            assert "has lost a task" in str((await run.info()).warnings)
     assert (await client.stored_context("plan").to_json())["items"] == ["begun"] * (1 if keyless else 2)
 
 

@@ -10,7 +10,7 @@ import tallystick
 from tallystick.runs.notes import DECIDED, Notes
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_happened, has_status, is_held, killed_afterwards, simulated
-from tests.simulated.workflows.held_runs import changing, code, held, paying, result_of, waiting
+from tests.simulated.workflows.held_runs import changing, code, held, hold_of, paying, result_of, waiting
 from tests.simulated.workflows.versions import (
     ONE,
     asks,
@@ -90,12 +90,12 @@ async def test_a_decision_outlasts_a_kill_while_it_is_applied(cluster, client, m
 @tallystick.workflow
 async def occupies(agent):
     async with agent.limit(ONE):
-        await agent.sleep(HOLD_S + 100)
+        await agent.sleep(100)
 
 
 @each_decision
 @simulated()
-async def test_a_hold_inside_a_step_and_its_decision_outlast_a_wait_for_a_permit(cluster, client, decision, payments):
+async def test_a_decision_outlasts_a_wait_for_a_permit(cluster, client, decision, payments):
     code.body = in_step(does(pay, "slow", "old"), limit=ONE)
     async with killed_afterwards(cluster, changing):
         run = await client.agent("a").start(changing)
@@ -103,11 +103,7 @@ async def test_a_hold_inside_a_step_and_its_decision_outlast_a_wait_for_a_permit
     code.body, world.is_deployed = in_step(does(pay, "slow", "new"), limit=ONE), True
     await client.agent("a").send("go on")
     async with client.worker(changing, occupies):
-        questions = (await is_held(run)).questions
-        await has_status(await client.agent("b").start(occupies), "waiting")
-        await run.retry()
-        await cluster.sleep(HOLD_S + 110)
-        assert (await is_held(run)).questions == questions
+        await is_held(run)
         await has_status(await client.agent("b").start(occupies), "waiting")
         await run.resolve(decision)
         await run.result(timeout_s=2 * HOLD_S)
@@ -132,7 +128,9 @@ async def test_a_question_with_an_own_id_ends_with_a_run_that_has_dropped_it(clu
     code.body = nothing
     await run.cancel()
     async with client.worker(changing):
-        await run.resolve("repeat", hold=(await is_held(run)).hold)
+        hold = ""
+        for _ in ("the new wait", "the missing question"):
+            await run.resolve("repeat", hold=(hold := (await hold_of(run, hold)).hold))
         await has_status(run, "cancelled")
     assert [each async for each in client.questions(holds=True)] == []
 

@@ -8,7 +8,15 @@ import pytest
 
 import tallystick
 from tallystick.testing import SimCluster
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    is_held,
+    killed_afterwards,
+    note,
+    simulated,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -144,7 +152,7 @@ async def test_stored_times_decide_a_race_that_no_worker_has_seen(cluster, clien
 @tallystick.workflow
 async def changing(agent, earlier):
     children = await started(agent, [(0, "bad"), (0, 1)])
-    if "repaired" in happened:
+    if "deployed" in happened:
         outcomes = await agent.results(children, return_exceptions=True)
     elif earlier == "gather":
         outcomes = await asyncio.gather(*(each.result() for each in children), return_exceptions=True)
@@ -154,16 +162,21 @@ async def changing(agent, earlier):
     return [type(each).__name__ for each in outcomes] + await agent.results(children)
 
 
-@pytest.mark.parametrize("earlier", ["gather", "another order"])
+@pytest.mark.parametrize(
+    ("earlier", "kinds"), [("gather", ["ValueError", "int"]), ("another order", ["int", "ValueError"])]
+)
 @simulated()
-async def test_new_code_gets_a_handled_error_again_although_the_child_was_retried(cluster, client, earlier):
+async def test_a_handled_error_outlasts_the_retry_of_its_child_and_a_deploy(cluster, client, earlier, kinds):
     async with client.worker(changing, child):
         run = await client.agent("lead").start(changing, earlier)
-        await has_status(run, "waiting")
-        happened.append("repaired")
+        await cluster.sleep(10)
+        happened.extend(["repaired", "deployed"])
         await client.agent("child/0").get_run("r").retry()
         await client.agent("lead").send("go")
-        assert await run.result() == ["ValueError", "int", "bad", 1]
+        await is_held(run)
+        happened.remove("deployed")
+        await run.retry()
+        assert await run.result(timeout_s=60) == [*kinds, "bad", 1]
 
 
 def test_many_waits_log_an_outage_once(caplog):

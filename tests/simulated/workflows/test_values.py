@@ -73,7 +73,7 @@ async def carry_things(agent, things: Things) -> Things:
     return things
 
 
-@tallystick.workflow
+@tallystick.workflow(strict=False)
 async def count_copies(agent, copies: int):
     return copies
 
