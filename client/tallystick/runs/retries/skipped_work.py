@@ -120,7 +120,8 @@ class SkippedWork:
 
     async def _is_own(self, call: Call, gap: _Gap) -> bool:
         scope, decided = call.caller.scope, self._notes.get(AFTER_ERROR, gap.decision_key)
-        is_kept = decided is not None and not decided.value["repeats"]
+        # The sleeps before the hold have had their own counts, whatever the decision is.
+        is_kept = decided is not None and not decided.value["repeats"] and call.label != SLEEP
         if is_kept and not self._notes.get(AFTER_ERROR, gap.key):
             return False
         count = scope.counts.lowest_free(call.digest)
