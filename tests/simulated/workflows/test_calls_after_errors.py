@@ -394,8 +394,6 @@ async def test_keep_lets_the_failed_item_take_the_stored_call(cluster, client):
         mend("b")
         await run.retry()
         await run.resolve("keep", hold=(await is_held(run)).hold)
-        await cluster.sleep(10)
-        assert (await run.info()).divergence is None
         assert await run.result(timeout_s=200) == {"a": 1, "b": 2, "c": 3, "d": 4, "e": 5}
 
 

@@ -279,6 +279,13 @@ UNDECLARED = {
         PAID,
         result="reply",
     ),
+    "a call in a loser": Row(
+        in_race(reply=seq(PAY, receives), late=sleeps(1)),
+        in_race(reply=seq(PAY_NEW, receives), late=sleeps(1)),
+        [ARGUMENTS],
+        PAID,
+        result="late",
+    ),
     "a field gets another default": Row(
         in_step(PAY, dataclass_with(size=1)), in_step(PAY, dataclass_with(size=2)), [ARGUMENTS], PAID
     ),

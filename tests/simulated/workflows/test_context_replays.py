@@ -326,10 +326,11 @@ async def test_two_lambdas_cannot_share_a_key(cluster, client):
 async def reads_in_step(agent):
     @tallystick.step
     async def poll_the_plan():
-        if content := await agent.read_context("plan"):
-            return content
+        content = await agent.read_context("plan")
         await agent.edit_context("plan", partial(add_item, 1), key="first")
-        raise ConnectionError
+        if not content:
+            raise ConnectionError
+        return content
 
     return await poll_the_plan()
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, shown_output, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, is_held, note, shown_output, simulated
 
 
 @tallystick.step(attempts=1)
@@ -238,7 +238,7 @@ async def test_the_text_of_inner_steps_that_the_last_attempt_skips_is_withdrawn(
     async def answer():
         happened.append(cluster.now)
         await say_inside("kept")
-        await say_inside(f"draft {len(happened)}")
+        await say_inside(f"draft {min(len(happened), 2)}")
         if len(happened) == 1:
             raise ConnectionError
 
@@ -248,7 +248,10 @@ async def test_the_text_of_inner_steps_that_the_last_attempt_skips_is_withdrawn(
         await answer()
 
     async with client.worker(answers):
-        assert await shown_output(await client.agent("a").start(answers)) == ["before", "kept", "draft 2"]
+        run = await client.agent("a").start(answers)
+        await cluster.sleep(pause_s)
+        await run.resolve("repeat", hold=(await is_held(run)).hold)
+        assert await shown_output(run) == ["before", "kept", "draft 2"]
     assert happened[1] - happened[0] >= pause_s
 
 

@@ -370,22 +370,6 @@ async def test_a_wake_up_decides_a_race_only_when_the_loser_is_as_far_as_it_was(
     assert charged() == ["book b", "undo b", "last"]
 
 
-@pytest.mark.slow
-@simulated()
-async def test_new_code_in_a_loser_is_not_run(cluster, client):
-    async def loser():
-        await answer_after(f"prompt {PROGRAM['executions']}", 0)
-        await charge("equal", 0)
-        await answer_after(None, 9)
-
-    async def program(agent):
-        await agent.first(a=answer_after(1, 1), b=loser())
-        return await charge("equal")
-
-    await replayed(client, program)
-    assert charged() == ["equal", "equal", "last"]
-
-
 @simulated()
 async def test_a_race_needs_a_run_and_named_coroutines(cluster, client):
     agent = client.agent("a")

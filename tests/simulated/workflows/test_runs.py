@@ -340,14 +340,14 @@ async def test_a_new_version_of_the_code_continues_the_runs_of_the_old_one(clust
 
     @tallystick.workflow(name="job")
     async def new(agent):
-        return [await note("added"), await note("kept"), await agent.receive()]
+        return [await note("kept"), await agent.receive(), await note("added")]
 
     async with client.worker(old):
         run = await client.agent("a").start("job")
         await has_status(run, "waiting")
     await client.agent("a").send("go")
     async with client.worker(new):
-        assert await run.result() == ["added", "kept", "go"]
+        assert await run.result() == ["kept", "go", "added"]
     assert happened == ["kept", "added"]
 
 

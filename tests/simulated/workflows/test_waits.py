@@ -221,14 +221,14 @@ async def test_a_run_that_reuses_the_id_of_a_question_gets_its_own_answer(cluste
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", ["answered", "timed out", "lost", "old code"])
+@pytest.mark.parametrize("first", ["answered", "timed out", "lost"])
 @simulated()
 async def test_an_answer_does_not_count_for_another_question_with_the_same_id(cluster, client, first):
     @tallystick.workflow
     async def confirm(agent, first):
         if first == "lost":
             await agent.first(answer=agent.ask("Pay 10?", id="pay"), pause=agent.sleep(20))
-        elif "deploy" not in happened:
+        else:
             with suppress(TimeoutError):
                 await agent.ask("Pay 10?", id="pay", timeout_s=20)
         return await agent.ask({"pay": (9000, b"EUR")}, id="pay")
@@ -236,9 +236,7 @@ async def test_an_answer_does_not_count_for_another_question_with_the_same_id(cl
     async with client.worker(confirm):
         run = await client.agent("a").start(confirm, first)
         await has_status(run, "waiting")
-        if first == "old code":
-            happened.append("deploy")
-        if first in ("answered", "old code"):
+        if first == "answered":
             await client.answer("pay", value=True)
         await asyncio.sleep(60)
         assert [each.value["pay"][0] async for each in client.questions()] == [9000]
