@@ -42,16 +42,20 @@ def edited(program: Block, rng: Random) -> Block:
 
 
 def with_patches(program: Block, rng: Random) -> Block:
-    """Put a new effect behind `patched` in front of some statements."""
+    """Put a new effect behind `patched` in front of some statements.
+
+    It puts none into code that gets cut off. `patched` waits, so a replay could be cut off before a stored effect.
+    """
 
     def patched(each: Statement) -> Block:
-        if each.kind in ("raise", "raise_own", "stalled") or each.kind.startswith("once") or rng.random() < 0.5:
+        kept = {"task_group": len(each.blocks), "wait_for": 1}.get(each.kind, 0)
+        each = replace(each, blocks=(*each.blocks[:kept], *(with_patches(inner, rng) for inner in each.blocks[kept:])))
+        if each.kind in ("raise", "raise_own") or each.kind.startswith("once") or rng.random() < 0.5:
             return (each,)
-        return Statement(
-            200 + each.number, "patched", ((Statement(400 + each.number, "keyed", extra="{site}"),),)
-        ), each
+        effect = Statement(400 + each.number, "keyed", extra="{site}")
+        return Statement(200 + each.number, "patched", ((effect,),)), each
 
-    return _mapped(program, lambda block: tuple(new for each in block for new in patched(each)))
+    return tuple(new for each in program for new in patched(each))
 
 
 def check_repeats(world: World) -> None:

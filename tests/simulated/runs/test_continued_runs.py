@@ -469,6 +469,27 @@ def test_another_attempt_at_a_step_does_not_let_a_renamed_call_beside_it_happen_
     assert world.effects == ["paid"]
 
 
+def test_outcomes_keep_their_order_while_a_task_with_a_semaphore_waits_in_patched(world):
+    async def offer(agent, name, delay_s):
+        if name == "fast" and world.execution > 1:
+            assert not await agent.patched("check")
+        order.append(await world.flaky(name, delay_s))
+
+    async def work(agent):
+        semaphore = asyncio.Semaphore(2)
+
+        async def limited(*args):
+            async with semaphore:
+                await offer(agent, *args)
+
+        await asyncio.gather(limited("slow", 2), limited("fast", 1), limited("last", 3))
+        world.kill()
+
+    order = []
+    assert world.play(work) == ["Killed", "ok"]
+    assert order == ["fast", "slow", "last"] * 2
+
+
 def test_a_key_without_once_per_is_that_of_one_call_in_one_run(world):
     @step
     async def tool(name, *, effect_key):

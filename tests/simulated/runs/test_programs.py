@@ -100,12 +100,6 @@ def test_a_cut_call_is_not_made_again_if_its_fallback_has_tasks_of_its_own():
 
 
 @pytest.mark.slow
-def test_outcomes_keep_their_order_while_a_task_with_a_semaphore_waits_in_patched():
-    group = ("task_group", ["keyed", "retried"], ["ask", "plain"])
-    passes(10158, ["patched"], block_of(("gather", [("semaphore", [group], ["plain"], ["plain"])], ["plain"])))
-
-
-@pytest.mark.slow
 def test_outcomes_keep_their_order_while_a_task_with_a_semaphore_waits_for_a_thread():
     race = ("race", [("thread", ["keyed"])], ["ask"])
     for seed in range(6):
