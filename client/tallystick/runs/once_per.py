@@ -117,7 +117,7 @@ class OnceSteps:
     async def check_result(self, call: Call, step_call: StepCall) -> None:
         """Check a call that gets a stored result, which may be that of another run."""
         scope, log, own = call.caller.scope, self._replay.log, self._replay.stored.lasting.get(call.name)
-        is_own = own is not None and not own.may_be_foreign
+        is_own = own is not None and not own.may_be_foreign and own.origin.scope_id == scope.id
         if call.found is None or not (has_objects(call.classes) or (step_call.free_digest and not is_own)):
             return
         async with self._replay.control.calling(scope) if self._replay.control else nullcontext():
