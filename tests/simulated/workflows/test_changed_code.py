@@ -688,7 +688,6 @@ BEFORE_CLEANUP = {
     "an argument": (PAY_NEW, [ARGUMENTS]),
     "keep": (PAY_NEW, [(ARGUMENTS, "keep")]),
     "a step is added": (seq(PAY, CHECK), [NEW]),
-    "a sleep is added": (seq(sleeps(1000), PAY), [NEW]),
     "a question is added": (seq(PAY, asks("Sure?")), [NEW]),
     "the code raises": (seq(PAY, raises), [ERROR]),
     "a limit is added": (in_limit(PAY), []),
@@ -705,6 +704,9 @@ CANCELLED = {
         )
         for name, (new, holds) in BEFORE_CLEANUP.items()
     },
+    "a sleep is added": Row(
+        seq(PAY, BOOKED), seq(sleeps(1000), PAY, BOOKED), [NEW], f"{PAID}, release", run=is_cancelled
+    ),
     "an argument beside a wait": Row(
         in_group(sleeps(1000), seq(PAY, BOOKED)),
         in_group(sleeps(1000), seq(PAY_NEW, BOOKED)),

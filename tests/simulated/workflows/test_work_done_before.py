@@ -97,11 +97,11 @@ async def charge(order, *, effect_key):
 @tallystick.workflow
 async def ships(agent, order, trouble):
     await charge(order)
-    if trouble and "trouble" not in happened:
-        happened.append("trouble")
-        if trouble == "error":
-            raise ValueError
+    if trouble == "slow":
         await agent.sleep(3000)
+    elif trouble and "trouble" not in happened:
+        happened.append("trouble")
+        raise ValueError
 
 
 @tallystick.workflow
