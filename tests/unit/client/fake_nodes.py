@@ -22,7 +22,15 @@ from google.rpc import error_details_pb2, status_pb2
 
 from tallystick import ops
 from tallystick.errors import ERROR_DOMAIN, REASONS, Reason
-from tallystick.v1 import cluster_pb2, cluster_pb2_grpc, common_pb2, state_pb2, state_pb2_grpc
+from tallystick.v1 import (
+    cluster_pb2,
+    cluster_pb2_grpc,
+    common_pb2,
+    reads_pb2,
+    reads_pb2_grpc,
+    state_pb2,
+    state_pb2_grpc,
+)
 from tests.wait import until
 
 if TYPE_CHECKING:
@@ -132,6 +140,11 @@ def _replayed(answer: state_pb2.AppendResponse) -> state_pb2.AppendResponse:
     return again
 
 
+class _NoStoppedAgents(reads_pb2_grpc.ReadServiceServicer):
+    async def GetOverview(self, request, context):
+        return reads_pb2.GetOverviewResponse(is_complete=True)
+
+
 class Node(state_pb2_grpc.StateServiceServicer, cluster_pb2_grpc.ClusterServiceServicer):
     """A node: serves the history, unless a fault is next."""
 
@@ -165,6 +178,7 @@ class Node(state_pb2_grpc.StateServiceServicer, cluster_pb2_grpc.ClusterServiceS
         self._server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
         state_pb2_grpc.add_StateServiceServicer_to_server(self, self._server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self, self._server)
+        reads_pb2_grpc.add_ReadServiceServicer_to_server(_NoStoppedAgents(), self._server)
         address = f"127.0.0.1:{port}"
         if credentials is None:
             bound = self._server.add_insecure_port(address)
