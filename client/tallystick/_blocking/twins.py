@@ -1931,8 +1931,9 @@ class SyncAgent:
         permit ends with the lease.
 
         A run that fails gives up its permits. If the limit has a concurrency of 1, another run may then change what
-        this one has read in the block. So before the retry continues there with stored outcomes, the run is held. The same holds for the inner steps of a step or a tool with such a limit. They
-        also get the warning after a kill, in a further attempt, and after a wait of the tool.
+        this one has read in the block. So before the retry continues there with stored outcomes, the run is held. The
+        same holds for the inner steps of a step or a tool with such a limit. They also get the warning after a kill, in
+        a further attempt, and after a wait of the tool.
 
         If the code leaves the block while one of its steps is still in an attempt, as after a cancel or an error in
         `asyncio.gather`, the permit is kept for that attempt for up to ten minutes. Attempts that begin later don't
