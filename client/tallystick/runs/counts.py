@@ -30,3 +30,10 @@ class Counts:
             lowest += 1
         self._lowest_free[digest] = lowest
         return True
+
+    def release(self, digest: str, count: int) -> None:
+        """Free a count that has been taken."""
+        lowest = self.lowest_free(digest)
+        self._taken_above.discard((digest, count))
+        self._taken_above.update((digest, each) for each in range(count + 1, lowest))
+        self._lowest_free[digest] = min(lowest, count)

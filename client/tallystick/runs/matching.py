@@ -61,6 +61,8 @@ class Matching:
                 return
             # Only its classes or a further argument differ, so it needs another name.
             further = [call.arguments[each] for each in call.step.step.further_arguments] if call.step else []
+            if not further:  # The call with the stored classes may still come.
+                call.caller.scope.counts.release(call.digest, call.count)
             call.digest = digest_of([call.digest, call.classes, call.module, *further])
             call.count = call.caller.scope.counts.next(call.digest)
         if call.step and digest_of(name) not in self._decisions.allow and (stored := self._declared(call)):
