@@ -9,6 +9,7 @@ import tallystick
 from tallystick.runs.notes import FAILURE
 from tallystick.workflows.retry import Retry
 from tests.simulated.workflows.harness import happened, has_status, is_held, note, simulated
+from tests.simulated.workflows.held_runs import hold_of
 
 pytestmark = pytest.mark.slow
 
@@ -311,8 +312,11 @@ async def test_a_retry_is_held_before_an_item_takes_the_call_of_a_later_chunk(cl
         await has_status(run := await client.agent("a").start(numbers_chunks), "failed")
         deployed["mended"] = True
         await run.retry()
-        await is_held(run)
-        await run.resolve("repeat")
+        hold = ""
+        for code in ("skipped_work", "retried_call"):  # First `next_number` is new, and then the note about it.
+            info = await hold_of(run, hold)
+            assert info.divergence.code == code
+            await run.resolve("repeat", hold=(hold := info.hold))
         await has_status(run, "failed")
     numbers = dict(each for each in happened if isinstance(each, list))
     assert numbers[0] > max(numbers[1], numbers[2], numbers[3])

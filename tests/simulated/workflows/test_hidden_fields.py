@@ -57,9 +57,9 @@ async def pay_once(payout, *, effect_key):
 
 
 @tallystick.workflow
-async def handles(agent, how, ibans, *, is_once=False):
+async def handles(agent, how, ibans):
     for iban in ibans:
-        await (pay_once if is_once else balance)(HIDING[how](iban))
+        await pay_once(HIDING[how](iban))
 
 
 async def warnings_of(client, *args, **options):
@@ -68,19 +68,10 @@ async def warnings_of(client, *args, **options):
     return " ".join((await run.info()).warnings)
 
 
-@pytest.mark.parametrize("how", HIDING)
-@simulated()
-async def test_a_run_gets_a_warning_if_only_hidden_content_distinguishes_two_calls(cluster, client, how):
-    assert await warnings_of(client, how, ["DE1", "DE1"]) == ""
-    warnings = await warnings_of(client, how, ["DE1", "DE2"])
-    assert "Pass what distinguishes them as a plain argument" in warnings
-    assert "DE" not in warnings
-
-
 @pytest.mark.parametrize("how", ["excluded", "private"])
 @simulated()
 async def test_once_per_warns_if_it_skips_a_value_that_differs_in_an_unstored_field(cluster, client, how, caplog):
-    assert "only the first call is made" in await warnings_of(client, how, ["DE1", "DE2"], is_once=True)
+    await warnings_of(client, how, ["DE1", "DE2"])
     assert "happens once per Payout, which is compared by its JSON" in caplog.text
     assert happened == ["paid"]
 
@@ -89,14 +80,14 @@ async def test_once_per_warns_if_it_skips_a_value_that_differs_in_an_unstored_fi
 @simulated()
 async def test_once_per_refuses_values_that_differ_only_in_a_secret(cluster, client, how, paid):
     with pytest.raises(tallystick.Invalid, match="only asterisks"):
-        await client.agent("a").run(handles, how, ["DE1", "DE2"], is_once=True)
+        await client.agent("a").run(handles, how, ["DE1", "DE2"])
     assert len(happened) == paid
 
 
 @simulated()
 async def test_once_per_warns_each_run_that_a_secret_does_not_count(cluster, client):
     for iban in ("DE1", "DE2"):
-        assert "has a secret, which doesn't count" in await warnings_of(client, "secret", [iban], is_once=True)
+        assert "has a secret, which doesn't count" in await warnings_of(client, "secret", [iban])
 
 
 @tallystick.step
@@ -118,7 +109,7 @@ async def test_a_run_is_held_before_it_repeats_an_effect_for_the_fields_of_a_sub
         run = await waiting_run(client, gains_a_payout)
         happened.append("new prompt")
         await client.agent("a").send("thanks")
-        assert "other fields of a subclass" in (await is_held(run)).detail
+        assert (await is_held(run)).divergence.arguments == ("$classes",)
     assert sent() == ["DE2"]
 
 

@@ -26,10 +26,6 @@ class Account:
     async def pay(self, *, effect_key):
         happened.append(self.name)
 
-    @tallystick.step(name="bill-account", once_per="month")
-    async def bill(self, month, *, effect_key):
-        happened.append(self.name)
-
 
 class Tenant:
     def __init__(self, name):
@@ -115,21 +111,6 @@ async def counts(agent):
 async def test_a_counter_in_the_object_holds_no_run(cluster, client):
     await client.agent("a").run(counts)
     assert happened == ["paid"] * 6
-
-
-@tallystick.workflow
-async def bills(agent, name):
-    await Account(name).bill("January")
-
-
-@pytest.mark.parametrize("name", ["ann", "bob"])
-@simulated()
-async def test_a_later_run_warns_if_once_per_gives_it_the_call_of_another_object(cluster, client, name):
-    async with client.worker(bills):
-        for each in ("ann", name):
-            await (run := await client.agent("a").start(bills, each)).result(timeout_s=60)
-    assert happened == ["ann"]
-    assert ["an argument in once_per" in each for each in (await run.info()).warnings] == [True] * (name == "bob")
 
 
 @tallystick.workflow

@@ -56,7 +56,7 @@ async def test_it_is_an_ordinary_failure_of_the_step(cluster, client, caplog, tr
 async def test_output_that_the_node_refuses_fails_only_its_step(cluster, client, monkeypatch):
     of_client = output.EVENT_DEPTH, output.EVENT_PAYLOADS, output.BATCH_EVENTS
     assert of_client == (limits.JSON_DEPTH, limits.MUTATION_PAYLOADS, limits.OUTPUT_EVENTS)
-    monkeypatch.setattr(output, "_check", lambda _: None)
+    monkeypatch.setattr("tallystick.workflows.step_output.check_value", lambda _: None)
     monkeypatch.setattr(output, "BATCH_EVENTS", 10)
     monkeypatch.setattr(limits, "OUTPUT_EVENTS", 10)
     runs = [await client.agent(each).start(with_trouble, each) for each in ("none", "deep", "many")]

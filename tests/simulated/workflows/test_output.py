@@ -17,13 +17,13 @@ from tests.simulated.workflows.harness import (
     happened,
     has_happened,
     has_status,
-    is_held,
     killed_afterwards,
     output_of,
     prompt,
     shown_output,
     simulated,
 )
+from tests.simulated.workflows.held_runs import hold_of
 
 
 @tallystick.step(backoff=0.1)
@@ -235,6 +235,10 @@ async def test_the_output_has_only_one_text_of_a_step_that_is_kept(cluster, clie
         await has_status(run, "running" if is_interrupted else "waiting")
     happened.append("new prompt")
     async with client.worker(drafts):
-        await run.resolve("keep", hold=(await is_held(run)).hold)
+        hold = ""
+        for _ in range(
+            1 + (is_interrupted and is_inside)
+        ):  # A step that runs again gives its inner one the new prompt.
+            await run.resolve("keep", hold=(hold := (await hold_of(run, hold)).hold))
         await run.result(timeout_s=600)
     assert await shown_output(run) == ["new" if is_interrupted else "old"]
