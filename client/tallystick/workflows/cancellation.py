@@ -46,6 +46,9 @@ WRITES: Final = frozenset({
 })  # fmt: skip
 """The labels of the calls that are finished before they get a first cancel. They are short, and may be a cleanup."""
 
+_WRITE_ROUNDS: Final = 100
+"""How often a cancel waits for newly called writes. Code that keeps starting them in new tasks must get it too."""
+
 _QUIET_S: Final = 2.0
 """A replay that makes no call gets the cancel after this long, if nothing suggests that it will make one."""
 _LOOK_AGAIN_S: Final = 0.1
@@ -464,18 +467,27 @@ class Cancellation:
                 released.set_result(None)
 
     async def _finish_writes(self) -> set[str]:
-        """Let the open writes be stored, and return their keys. In a replay, a lost worker may have called them."""
+        """Let the open writes be stored, and return their keys. In a replay, a lost worker may have called them.
+
+        The code continues meanwhile wherever it isn't held, and may call further writes, so this repeats.
+        """
         is_unbegun = self._stored.cancel and not self._stored.has_run_before
         calls = self._making if is_unbegun else self.open
-        keys = {key for key, call in calls.items() if _is_write(call)}
-        self._called_writes.update(keys)
-        for key in keys & self._held.keys():
-            if not self._held[key].done():
-                self._held[key].set_result(None)
-        while self._called_writes:
-            self._news = self._loop.create_future()
-            await self._news
-        return keys
+        finished: set[Call] = set()
+        for _ in range(_WRITE_ROUNDS):
+            keys = {key for key, call in calls.items() if _is_write(call) and call not in finished}
+            if not keys:
+                break
+            finished.update(calls[key] for key in keys)
+            self._called_writes.update(keys)
+            for key in keys & self._held.keys():
+                if not self._held[key].done():
+                    self._held[key].set_result(None)
+            while self._called_writes:
+                self._news = self._loop.create_future()
+                await self._news
+            await self._scope.order.wait(math.inf)
+        return {call.key for call in finished}
 
     async def _until_due(self) -> bool:
         """Wait until the cancel is due, and return whether the code is where an earlier execution got it."""

@@ -7,6 +7,8 @@ import pytest
 
 import tallystick
 from tallystick import ops
+from tallystick.workflows.control import WorkflowControl
+from tallystick.workflows.execution import Execution
 from tests.simulated.workflows.harness import happened, has_happened, note, simulated
 
 clusters = []
@@ -97,3 +99,46 @@ async def test_a_replay_of_the_cleanup_gets_the_cancel_in_the_same_write(cluster
         with pytest.raises(tallystick.RunCancelled):
             await run.result()
     assert (await client.agent("a").get_state(), list((await run.info()).warnings)) == ({"room": "free"}, [])
+
+
+@tallystick.workflow
+async def count_in_tasks(agent, tasks):
+    async def loop(task):
+        for number in range(1000):
+            happened.append([task, number])
+            await agent.append(ops.append("/counted", [task, number]))
+            if task:
+                await asyncio.sleep(0.001)
+
+    await (loop(0) if tasks == 1 else asyncio.gather(*map(loop, range(tasks))))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tasks", [1, 3])
+@simulated()
+async def test_every_called_write_is_stored_if_the_cancel_comes_just_before_an_answer(
+    cluster, client, tasks, monkeypatch
+):
+    # The simulation delivers one message at a time, whereas a busy worker reads several at once.
+    cancel, call_was_made, news = Execution.cancel, WorkflowControl.call_was_made, []
+
+    async def after_the_news(control, call, error):
+        if news:
+            cancel(news.pop())
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+        await call_was_made(control, call, error)
+
+    monkeypatch.setattr(Execution, "cancel", lambda execution: news.append(execution))
+    monkeypatch.setattr(WorkflowControl, "call_was_made", after_the_news)
+    async with client.worker(count_in_tasks):
+        for iterations in range(12):
+            happened.clear()
+            news.clear()
+            agent = client.agent(f"a{iterations}")
+            run = await agent.start(count_in_tasks, tasks)
+            await has_happened([0, 1])
+            await run.cancel()
+            with pytest.raises(tallystick.RunCancelled):
+                await run.result()
+            assert sorted((await agent.get_state())["counted"]) == sorted(happened), iterations
