@@ -332,7 +332,8 @@ class Failures:
         return self._last_calls.get(id(error), (None, 0, ""))[2]
 
     def _matching(self, error: BaseException) -> list[Failure]:
-        if type(error) is not TimeoutError:
+        # Two waits for one question raise equal timeouts, so only a copy is found by its arguments.
+        if type(error) is not TimeoutError or id(error) in self._by_error:
             return self._by_error.get(id(error), [])[:]
         return [each for each in self._raised if each.is_raised_as(error)]
 
