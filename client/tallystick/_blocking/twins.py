@@ -2468,9 +2468,10 @@ class SyncAgent:
     def patched(self, name: str) -> bool:
         """Return True, unless this run has already passed this place with code that lacked the call.
 
-        Use it to add, remove or reorder calls while runs are open. Each answer is stored, so a replay takes the same
-        way. In a loop, the rounds that are over get False, and later ones get True. Once no open run has passed the
-        place with the earlier code, you can delete the `if`.
+        Use it to add, remove or reorder calls while runs are open. The answer is stored, so a replay takes the same
+        way. A run that has got False gets it wherever it asks with that name, so one change can have several places. To
+        let the later rounds of a loop use the new code, put the number of the round into the name. Once no open run has
+        passed the place with the earlier code, you can delete the `if`.
 
         Example:
             if agent.patched("fraud-check"):

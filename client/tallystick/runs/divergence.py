@@ -42,21 +42,27 @@ def changed_call(call: Call, left: Sequence[StoredCall], *, is_alone: bool, is_r
         names = [name for name in names if name not in IN_LOOP]
     what = f"another {_listed(names)}" if names else "other arguments"
     if is_retry:
-        code, remedy = "retried_call", _identified_by(call, "...") if _is_own_step(call) else ""
+        code, remedy = "retried_call", _identified_by(call, "...") if _is_own_step(call) and names else ""
         when = "before the tool's approval" if scope.follows_approval else "after the error that is being retried"
         text = f"The code calls {label} with {what} than the run did {when}."
+        text += "" if remedy else " Choose `repeat` if both calls are to happen."
         advice = "If that is another item, name the argument that identifies an item"
     else:
         code, text = "changed_arguments", f"The code calls {label} with {what} than the run did."
         same = [name for name in call.step.identity if name not in names] if call.step and names else []
-        if _is_own_step(call) and not {CLASSES, OTHER_ARGUMENTS} & {*names}:
+        # Without any identifying argument, a step could get the result of another item, and calls can't overlap.
+        can_declare = _is_own_step(call) and bool(same or (is_alone and call.step and call.step.step.asks_model))
+        if can_declare and not {CLASSES, OTHER_ARGUMENTS} & {*names}:
             remedy = _identified_by(call, json.dumps(same[0]) if len(same) == 1 else json.dumps(same) if same else "()")
             advice = "If it is still the same call, say what identifies it"
         elif is_of_turn and names and TURN_KEY not in names:
             remedy, advice = "", ""
             text += " If it is still the same turn, choose `keep`. A turn with a key may change its input."
         else:
-            remedy, advice = _patch(scope, label), "Keep the earlier call for open runs"
+            remedy, advice = (
+                _patch(scope, label),
+                "Make the changed call only in new runs, and the earlier one under `else`",
+            )
     repeat = Decision(allow=[new_id], drop=_with_turns(scope, left if is_retry else [stored]))
     choices = {"repeat": repeat}
     if call.step and names and not (is_retry or (is_of_turn and TURN_KEY in names)):
@@ -97,7 +103,7 @@ def missing_call(scope: Scope, stored: StoredCall, reached: Call | None, error: 
         text = (
             f"The code {f'comes to {label}' if label else 'ends'} without the call of {before} that the run has made."
         )
-        text = _message(text, "Keep that call for open runs", remedy)
+        text = _message(text, "Let the runs that have made that call repeat it at this place", remedy)
     repeat = Decision(drop=_with_turns(scope, [stored]))
     return Difference(Divergence(code, text, label, before, (), remedy), {"repeat": repeat})
 

@@ -39,6 +39,7 @@ from tallystick.runs.earlier_releases import UNRECORDED, EarlierRelease
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
 from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, TURN_KEY, stored_label
 from tallystick.runs.labels import OVERWRITES
+from tallystick.runs.matching import may_be_for_same_item
 from tallystick.runs.notes import BEGUN, COUNTED, CUT, DECIDED, OPENED, PATCH, Note
 from tallystick.runs.origin import OWN_ERROR, Origin
 from tallystick.runs.retries.failures import Failure
@@ -79,6 +80,7 @@ class Cursor:
         next_seq: where the last of those began, or infinity. Any thread may read this.
         spare: by their labels, the spare calls that a new one must not replace.
         waived: the labels of the calls that the rule no longer covers.
+        after_error: the ids of the calls that have followed an error which is being retried.
         moved_s: when the code last made a call, by the clock of the event loop.
         keeps_order: false once stored outcomes no longer wait, because tasks compete for locks.
     """
@@ -88,6 +90,7 @@ class Cursor:
         self.next_seq: float = math.inf
         self.spare: Final[dict[str, list[StoredCall]]] = defaultdict(list)
         self.waived: Final[set[str]] = set()
+        self.after_error: Final[set[str]] = set()
         self.queue: list[_Waiter] = []
         self.behind_spare: Final[list[_Waiter]] = []
         self.waiter_count = 0
@@ -147,11 +150,14 @@ class Journal:
         calls = [each for scope_id in ids for each in self._history.in_scope(scope_id)] + self._unplaced_in(scope)
         retries = self._retries_around(scope) if calls else []
         for each in calls:
-            if each.id in self.decisions.drop or each.label == LIMIT:
-                continue
             has_failed = self._is_reopened(each, retries, has_failed=each.name in reopened)
             follows_error = each.seq > retried_since or any(failed < each.seq < until for failed, until in retries)
-            if has_failed or (may_be_retried and each.origin.in_handler == OWN_ERROR):
+            has_handled_error = may_be_retried and each.origin.in_handler == OWN_ERROR
+            if (follows_error or has_handled_error) and each.name not in reopened:
+                cursor.after_error.add(each.id)
+            if each.id in self.decisions.drop or each.label == LIMIT:
+                continue
+            if has_failed or has_handled_error:
                 self._add_spare(cursor, each, is_harmless=True)
             elif follows_error or each.is_unplaced or each.origin.scope_id != scope.id:
                 self._add_spare(cursor, each, is_harmless=bool(each.origin.in_handler or self._cut_of(each.name)))
@@ -245,8 +251,7 @@ class Journal:
         if not (cursor.required or cursor.spare) or self._is_exempt(call, cursor):
             return
         if call.has_outcome and not self.is_cut(call.name):
-            # The threads of a pool would keep the places that the earlier calls need.
-            if cursor.keeps_order and not call.caller.is_pooled:
+            if cursor.keeps_order:
                 await self._wait(scope, min(call.stored_seq, before_seq), call)
             return
         has_waited = self.is_behind(scope, before_seq) and await self._wait(scope, before_seq, call)
@@ -272,8 +277,7 @@ class Journal:
         cursor.spare[label] = spares = [each for each in spares if each.id not in call.caller.scope.asked]
         is_identified = call.step and call.step.step.identified_by and not _begins_turn(call.step)
         names_item = bool(call.once_per or call.once_given or is_identified)
-        # The digest in an old name may or may not be that of the identifying arguments.
-        return [each for each in spares if each.is_old and not each.origin.given] if names_item else spares
+        return [each for each in spares if may_be_for_same_item(call, each)] if names_item else spares
 
     async def reach(self, scope: Scope, seq: float = math.inf, error: BaseException | None = None) -> None:
         """Return when the code has repeated the calls before a seq, so that it may get a cancel or end.
@@ -294,13 +298,15 @@ class Journal:
     async def patched(self, call: Call, name: str) -> bool:
         """Return False if the run has passed this place with code that lacked the call. See `Agent.patched`."""
         scope, control = call.caller.scope, self._replay.control
-        digest = digest_of([PATCHED, scope.identity, name])
-        if (note := self._notes.get(PATCH, key := digest_of([digest, scope.counts.next(digest)]))) is None:
+        own_key, run_key = digest_of([PATCHED, scope.identity, name]), digest_of([PATCHED, name])
+        if not (self._notes.get(PATCH, own_key) or self._notes.get(PATCH, run_key)):
             async with control.calling(scope) if control else nullcontext():
                 with scope.in_call(call):
                     is_new = not self.is_behind(scope) or await self._wait(scope, math.inf, call)
-            note = self._notes.add(PATCH, key, {"patch": name, "is_new": is_new})
-        return bool(note.value["is_new"])
+            # A change may have several places, so a run that has passed one of them keeps the earlier code in all.
+            if not (self._notes.get(PATCH, own_key) or self._notes.get(PATCH, run_key)):
+                self._notes.add(PATCH, own_key if is_new else run_key, {"patch": name})
+        return self._notes.get(PATCH, own_key) is not None
 
     async def confirm(self, scope: Scope, key: str, doubt: Divergence, answers: Sequence[str] = ("repeat",)) -> str:
         """Return the answer of a person to a doubt that the history can't settle. Hold the run until then."""
@@ -404,6 +410,10 @@ class Journal:
         cuts_s: list[float] = [cut.value["after_s"] for each in calls if (cut := self._cut_of(each.name))]
         # An earlier release didn't store its cuts.
         may_be_cut = any((stored := self._history.find(each.name)) and stored.is_old for each in calls)
+        # A loop under a time limit gets further in a replay, whose calls take no time.
+        may_be_cut |= any(
+            self._history.has_label(each.label) and not self._history.unasked(scope, each.label) for each in calls
+        )
         patience_s = rest.patience_s(scope, survey, calls, expects_cut=bool(cuts_s), may_be_cut=may_be_cut)
         return patience_s + max(cuts_s, default=0)
 

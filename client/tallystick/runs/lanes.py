@@ -126,7 +126,9 @@ def start_in_given_order() -> None:
 
     @functools.wraps(as_completed)
     def in_order(fs: Any, *, timeout: float | None = None) -> Any:
-        if CURRENT.get() is not None and isinstance(fs, Iterable) and not asyncio.isfuture(fs):
+        if (scope := CURRENT.get()) and timeout is not None:
+            scope.timeout_at_s = max(scope.timeout_at_s, scope.run.loop.time() + timeout)
+        if scope and isinstance(fs, Iterable) and not asyncio.isfuture(fs):
             fs = [asyncio.ensure_future(each) for each in dict.fromkeys(fs)]
         return as_completed(fs, timeout=timeout)
 

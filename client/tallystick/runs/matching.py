@@ -6,7 +6,10 @@ of all that. If the code declares other identifying arguments than it did, their
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 from collections import defaultdict, deque
+from collections.abc import Iterator
 from typing import Final
 
 from tallystick._model.digests import digest_of
@@ -36,6 +39,13 @@ def differing(call: Call, stored: StoredCall) -> list[str]:
     return [name for name in step.identity if name not in before or before[name] != call.arguments.get(name)] + names
 
 
+def may_be_for_same_item(call: Call, stored: StoredCall) -> bool:
+    """Take a call that names its item, and return False if a stored call is known to have been for another one."""
+    if stored.is_old and not stored.origin.given:  # The digest in its name may be that of all arguments.
+        return True
+    return call.step is not None and not (stored.is_old or differing(call, stored))
+
+
 class Matching:
     """Searches the history for the calls of one execution."""
 
@@ -52,9 +62,22 @@ class Matching:
             while counts:
                 if scope.counts.take_if_free(call.digest, count := counts.popleft()):
                     return count
+            name = call_name(self._run, call.label, call.digest, scope.counts.lowest_free(call.digest))
+            if (stored := self._history.find(name)) and self._is_of_other_work(call, stored):
+                call.digest = digest_of([call.digest, "retry"])
         return scope.counts.next(call.digest)
 
-    def take_stored(self, call: Call) -> None:
+    def _is_of_other_work(self, call: Call, stored: StoredCall) -> bool:
+        """A retry goes another way, so only equal arguments show that it repeats a call from after its error."""
+        scope = call.caller.scope
+        if stored.id not in scope.run.replay.journal.cursor(scope).after_error or stored.origin.given == call.given:
+            return False
+        # A better prompt is the usual reason for a retry, so a model call may rely on the item that it names.
+        has_item = call.step is not None and call.step.step.asks_model and bool(call.step.identity)
+        is_only = self._history.find(call_name(self._run, call.label, call.digest, 2)) is None
+        return not (has_item and is_only and not stored.origin.in_handler)
+
+    async def take_stored(self, call: Call) -> None:
         """Give a counted step the digest and the count of the stored call that it repeats, if those are others."""
         while stored := self._history.find(name := self._name_of(call)):
             if not self._is_other(call, stored):
@@ -65,8 +88,14 @@ class Matching:
                 call.caller.scope.counts.release(call.digest, call.count)
             call.digest = digest_of([call.digest, call.classes, call.module, *further])
             call.count = call.caller.scope.counts.next(call.digest)
-        if call.step and digest_of(name) not in self._decisions.allow and (stored := self._declared(call)):
-            call.digest = call_parts(stored.name)[1]
+        if call.step is None or digest_of(name) in self._decisions.allow:
+            return
+        if len(found := [*itertools.islice(self._declared(call), 2)]) > 1:
+            for _ in range(2):  # A parallel call whose arguments haven't changed has the better right.
+                await asyncio.sleep(0)
+            found = [*itertools.islice(self._declared(call), 2)]
+        if len(found) == 1 or (found and not _has_parallel_twin(call)):
+            call.digest = call_parts(found[0].name)[1]
             call.count = self.take_count(call)
 
     def keep_counting(self, call: Call) -> Decision | None:
@@ -111,17 +140,17 @@ class Matching:
             return False
         return not (further - self._decisions.ignore.get(stored.label, set())).isdisjoint(differing(call, stored))
 
-    def _declared(self, call: Call) -> StoredCall | None:
-        """Return the oldest call that is left and that differs only in arguments which don't identify this one."""
+    def _declared(self, call: Call) -> Iterator[StoredCall]:
+        """Yield the calls that are left and differ only in arguments which don't identify this one, oldest first."""
         ignored = self._decisions.ignore.get(stored_label(call.label), set())
         # Without the digests of single arguments, only a step that none of them identifies is found.
         needs_digests = call.step is None or call.step.step.identified_by != ()
         for each in self._history.unasked(call.caller.scope, call.label):
             is_other = call_parts(each.name)[1] == call.digest or each.origin.module in call.twins
             is_known = not (each.is_old and needs_digests) and each.id not in self._decisions.drop
-            if is_known and not is_other and ignored.issuperset(differing(call, each)):
-                return each
-        return None
+            is_equal = is_known and not is_other and ignored.issuperset(differing(call, each))
+            if is_equal and (ignored or not self._is_of_other_work(call, each)):
+                yield each
 
     def _with_arguments(self, scope: Scope, label: str) -> dict[tuple[str, str], deque[int]]:
         """Return the counts of a scope's stored calls of a step, by their digests and those of all their arguments."""
@@ -135,3 +164,9 @@ class Matching:
 
 def _arguments_key(call: Call) -> str:
     return digest_of([call.caller.scope.identity, call.label, call.given])
+
+
+def _has_parallel_twin(call: Call) -> bool:
+    """Return whether an equal call is in progress. The order of the log doesn't say which stored call is whose."""
+    others = (each.step for each in call.caller.scope.calling if each is not call and each.label == call.label)
+    return any(each and call.step and each.identity == call.step.identity for each in others)

@@ -493,6 +493,7 @@ class Replay:
         elif (once := call.once_step) and has_objects(call.classes):
             call.name = await former_once_name(once.step, once.once_values, self.log) or call.name
             call.digest = digest_of([call.name, scope.inside])
+        digest = call.digest
         call.count = call.count or self._take_count(call)
         while self.after_error(scope).is_outdated(call):
             call.count = scope.counts.next(call.digest)
@@ -500,8 +501,9 @@ class Replay:
             self.after_error(scope).separate_edit(call)
         if not call.name:
             if self.stored.has_label(call.label):
-                await take_former(call, self.run_name, self.stored)
-                self.matching.take_stored(call)
+                if call.digest == digest:  # Otherwise a retry has just set it apart from the stored call.
+                    await take_former(call, self.run_name, self.stored)
+                await self.matching.take_stored(call)
             call.name = call_name(self.run_name, call.label, call.digest, call.count)
         if self.journal.decisions.keep:
             self.matching.take_kept(call)

@@ -21,6 +21,9 @@ BUSY_S: Final = 600.0
 UNSEEN_S: Final = 10.0
 """The same for code that can't be looked into, such as the tasks of a framework."""
 
+_LEAST_POOL: Final = 5
+"""The pool of `asyncio.to_thread` has at least so many threads. Nothing shows whether it has a queue."""
+
 _THREADS_S: Final = 1.0
 """A thread whose wait is over still looks as if it were waiting, until the system lets it run."""
 
@@ -44,7 +47,8 @@ def survey_of(scope: Scope) -> Survey:
 
 def lacks_places(scope: Scope, survey: Survey) -> bool:
     """Return whether a task waits for a pool, a lock or a permit, which a call that waits for the history may have."""
-    has_queue = 0 in scope.threads.copy().values()
+    in_threads = sum(each.caller.is_thread for each in scope.calling) if scope.task else 0
+    has_queue = 0 in scope.threads.copy().values() or _LEAST_POOL <= in_threads < survey.count_at_work()
     return (
         has_queue
         or any(each.label == LIMIT and each.is_admitted and not each.has_outcome for each in scope.calling)
@@ -65,7 +69,7 @@ def patience_s(scope: Scope, survey: Survey, waiting: Sequence[Call], *, expects
     # A task that awaits a thread looks busy, also while that thread is in one of those calls.
     awaited = sum(each.caller.is_thread for each in waiting) if scope.task else 0
     is_hidden = scope.run.has_joined_threads or any(each.caller.is_in_loop for each in waiting)
-    if survey.has_time_limit(in_calls=expects_cut or may_be_cut):
+    if survey.has_time_limit(in_calls=expects_cut or may_be_cut) or scope.run.loop.time() < scope.timeout_at_s:
         return BUSY_S
     if survey.count_at_work() > awaited:
         return UNSEEN_S if is_hidden and (scope.inside or not scope.run.workflow) else BUSY_S

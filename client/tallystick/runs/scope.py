@@ -85,6 +85,7 @@ class Scope:
         last_cuts: the notes about the calls that its code has cut off, until it continues outside a handler.
         task, coroutine, thread: those of its code. Async code has no thread, and a plain function has no task.
         threads: the unfinished tasks of its pools, as in `Run.threads`.
+        timeout_at_s: when the last timeout of `asyncio.as_completed` in it ends, by the clock of the event loop.
         lane: that of the code which has called its step.
         has_effect: it or a step inside it has used an effect key or `once_per`, or has acted on another agent.
         has_state: the step, or one around it, has the agent's state as a parameter.
@@ -109,6 +110,7 @@ class Scope:
     task: asyncio.Task[Any] | None = None
     coroutine: object = None
     thread = 0
+    timeout_at_s = 0.0
     on_call: Callable[[Action], None] | None = None
     before_call: Callable[[Call], None] | None = None
     asks_for_framework = False
@@ -257,8 +259,7 @@ class Scope:
         is_thread = thread is not None if is_thread is None else is_thread
         is_relayed = is_thread and running_loop() is not None
         handling = sys.exception() or (CALLER_ERROR.get() if is_relayed else None)
-        is_pooled = is_thread and self.thread != (thread.ident if thread and is_relayed else threading.get_ident())
-        return Caller(self, is_thread, handling, is_pooled, bool(FRAMEWORK_LOOPS.get()))
+        return Caller(self, is_thread, handling, bool(FRAMEWORK_LOOPS.get()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,14 +268,12 @@ class Caller:
 
     Attributes:
         handling: the exception for which it is in an `except` or `finally` block, or None.
-        is_pooled: it is on another thread than the one that runs the function of its scope.
         is_in_loop: it belongs to the loop of a framework's agent.
     """
 
     scope: Scope
     is_thread: bool
     handling: BaseException | None
-    is_pooled: bool = False
     is_in_loop: bool = False
 
 

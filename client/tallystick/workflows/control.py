@@ -88,6 +88,8 @@ class WorkflowControl:
         await self._suspension.check_not_over()
         main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
+            if main.cancelling():
+                await asyncio.sleep(0)  # A `TaskGroup` that has raised other errors leaves the cancel pending.
             main.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
         self._order.check(call)
         if not self._call_count and call.caller.scope.run.replay.has_blocks:

@@ -388,7 +388,13 @@ DECLARED = {
     "patched removes a step": Row(seq(CHECK, PAY), seq(patched(nothing, CHECK), PAY), [], f"check, {PAID}"),
     "patched reorders steps": Row(seq(CHECK, PAY), patched(seq(PAY, CHECK), seq(CHECK, PAY)), [], f"check, {PAID}"),
     "patched comes after the hold": Row(PAY, seq(CHECK, PAY), [(NEW, seq(patched(CHECK), PAY))], PAID),
-    "patched in a loop": Row(rounds(), rounds(patched(CHECK)), [], "pay 1 old, pay 2 old, check, pay 3 old"),
+    "patched in a loop": Row(rounds(), rounds(patched(CHECK)), [], "pay 1 old, pay 2 old, pay 3 old"),
+    "patched moves a step behind the open wait": Row(
+        seq(PAY, receives), seq(patched(nothing, PAY), receives, patched(PAY)), [], PAID
+    ),
+    "patched moves a step before the open wait": Row(
+        seq(CHECK, receives, PAY), seq(patched(PAY), CHECK, receives, patched(nothing, PAY)), [], f"check, {PAID}"
+    ),
     "patched in parallel tasks": Row(
         together(PAY, PAY_8), together(seq(patched(CHECK), PAY), seq(patched(CHECK), PAY_8)), [], f"{PAID}, pay 8 old"
     ),
@@ -411,7 +417,7 @@ DECLARED = {
     ),
     "patched inside a step": Row(
         in_step(seq(PAY, STUCK)),
-        in_step(seq(patched(CHECK), PAY, STUCK, patched(RELEASE))),
+        in_step(seq(patched(CHECK), PAY, STUCK, patched(RELEASE, name="other"))),
         [],
         f"{PAID}, release",
         run=is_killed,

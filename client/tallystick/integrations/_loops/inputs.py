@@ -32,7 +32,7 @@ from tallystick.runs.races.contestants import Contestant
 from tallystick.runs.scope import Scope
 
 _NAME_BYTES: Final = 20
-"""The name of a tool's variable is shortened to this, so that the record of a call has room for several."""
+"""The name of a tool's variable is shortened to this, so that the record of a call has space for several."""
 
 
 class Turns:

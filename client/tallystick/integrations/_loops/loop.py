@@ -352,7 +352,7 @@ class Loop:
         await self.call(f"agent/{self.name}/{name}", place, partial(asyncio.sleep, 0), ONE_ATTEMPT)
 
     async def _repeat_old_mark(self, name: str, place: JSON) -> None:
-        """A release before 0.5.0 has stored such a step where changed code went on, so the history has it."""
+        """A release before 0.5.0 has stored such a step where changed code continued, so the history has it."""
         if self.has_begun(f"agent/{self.name}/{name}", place):
             await self._call_nothing(name, place)
 
@@ -411,7 +411,7 @@ class Loop:
         return self._stored(label, place) is not None
 
     async def readmit(self, tool: str, place: JSON, *, is_refused: bool) -> None:
-        """Take a guardrail's new verdict on a tool call that has begun. Hold the run before it overrules a no."""
+        """Take a guardrail's new result for a tool call that has begun. Hold the run before it overrules a no."""
         scope, label = _scope(), f"tool/{tool}"
         if is_refused and not (self.replays_outcome(label, place) or is_cut_for_good(scope)):
             message = (

@@ -159,9 +159,6 @@ class AfterError:
             option = "its key" if call.label == EDIT_CONTEXT else "once_per"
             self._notes.warn(_NOT_CALLED.format(step=call.label, option=option))
             await self._notes.write()
-        elif call.step and call.given and not is_in_handler and self._was_made_otherwise(call):
-            self._notes.warn(_NOT_CALLED.format(step=call.label, option="identified_by"))
-            await self._notes.write()
         if self._listings:  # A handler may well meet its own steps again.
             since = self._stale.get(call_id, math.inf) if is_value or not is_in_handler else math.inf
             if not is_in_handler and self._writes.get(call_id, math.inf) < self._newest_effect_seq:
@@ -183,13 +180,6 @@ class AfterError:
         if error is None or not (is_overtaken and is_cleanup) or call.caller.scope.failures.is_replayed(error):
             return False
         return self._notes.follows_retried_failure(call.stored_seq)
-
-    def _was_made_otherwise(self, call: Call) -> bool:
-        """No stored fact distinguishes a `finally` block from two calls that share their `identified_by`."""
-        stored = call.caller.scope.run.replay.stored.get(call.name) if self._retries else None
-        if stored is None or stored.origin.given in ("", call.given):
-            return False
-        return bool(stored.origin.in_handler or (call.effect and self._notes.follows_retried_failure(stored.seq)))
 
     def _had_other_arguments_after_error(self, call: Call) -> bool:
         has_changed = self._once_given.get(id_of(call.digest, call.count), call.once_given) != call.once_given

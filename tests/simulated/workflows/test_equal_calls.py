@@ -1,0 +1,137 @@
+"""Calls that `identified_by` makes equal keep their own results, and a cancel reaches code that is unwinding."""
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, has_happened, has_status, is_held, simulated
+from tests.simulated.workflows.held_runs import changing, code
+
+pytestmark = pytest.mark.slow
+
+PROMPT = ["old"]
+
+
+@tallystick.model_call(identified_by=())
+async def poll_model(prompt):
+    happened.append(prompt)
+    return f"{prompt} {len(happened)}"
+
+
+@tallystick.workflow
+async def polling(agent):
+    replies = [await poll_model(PROMPT[0])]
+    while await agent.receive() == "again":
+        replies.append(await poll_model(PROMPT[0]))
+    return replies
+
+
+@simulated()
+async def test_a_later_call_with_the_new_prompt_does_not_attract_the_first(cluster, client):
+    agent, PROMPT[0] = client.agent("a"), "old"
+    async with client.worker(polling):
+        run = await agent.start(polling)
+        await has_status(run, "waiting")
+        PROMPT[0] = "new"
+        await agent.send("again")
+        await has_happened("new")
+        await has_status(run, "waiting")
+        await agent.send("stop")
+        assert await run.result(timeout_s=60) == ["old 1", "new 2"]
+
+
+def thinking(**options):
+    @tallystick.model_call(**options)
+    async def think(order, prompt):
+        return prompt
+
+    return think
+
+
+@simulated()
+async def test_a_changed_call_does_not_take_the_result_of_a_parallel_one(cluster, client):
+    def version(think, second):
+        async def body(agent):
+            replies = await asyncio.gather(think(7, "title"), think(7, second))
+            await agent.receive()
+            return replies
+
+        return body
+
+    code.body = version(thinking(), "body")
+    async with client.worker(changing):
+        run = await client.agent("a").start(changing)
+        await has_status(run, "waiting")
+        code.body = version(thinking(identified_by="order"), "new body")
+        await client.agent("a").send("go")
+        await client.agent("a").send("go")
+        assert await run.result(timeout_s=60) == ["title", "body"]
+
+
+@tallystick.step(attempts=1)
+async def fetch():
+    if "mended" not in happened:
+        raise ConnectionError
+
+
+@tallystick.step(identified_by="order")
+async def notify(order, text, *, effect_key):
+    happened.append(text)
+
+
+@tallystick.workflow
+async def reporting(agent):
+    try:
+        await fetch()
+    except ConnectionError:
+        await notify(7, "failed")
+        raise
+    await notify(7, "shipped")
+
+
+@simulated()
+async def test_a_retry_does_not_take_the_report_of_its_error_for_another_call(cluster, client):
+    async with client.worker(reporting):
+        run = await client.agent("a").start(reporting)
+        await has_status(run, "failed")
+        happened.append("mended")
+        await run.retry()
+        await is_held(run)
+        assert (await run.info()).divergence.code == "retried_call"
+        await run.resolve("repeat")
+        await run.result(timeout_s=60)
+    assert happened == ["failed", "mended", "shipped"]
+
+
+@tallystick.step
+async def clean_up():
+    happened.append("cleans up")
+    await asyncio.sleep(5)
+
+
+@tallystick.workflow
+async def unwinding(agent):
+    async def sibling():
+        try:
+            await asyncio.Future()
+        finally:
+            await clean_up()
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(sibling())
+            group.create_task(fetch())
+    except* ConnectionError:
+        pass
+    await notify(7, "paid")
+
+
+@simulated()
+async def test_a_cancel_is_not_lost_while_a_task_group_unwinds(cluster, client):
+    async with client.worker(unwinding):
+        run = await client.agent("a").start(unwinding)
+        await has_happened("cleans up")
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert "paid" not in happened
