@@ -29,7 +29,7 @@ from tallystick_node.backups import file
 from tallystick_node.backups.limits import BACKUP_COPY_S, BACKUP_EDITS_S
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members, decode_members
-from tallystick_node.contexts.documents.database_copy import check_copy
+from tallystick_node.contexts.documents.database_copy import check_copy, log_name_of_copy
 from tallystick_node.contexts.interfaces import DocumentWorker
 from tallystick_node.host.interface import Host
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
@@ -127,7 +127,7 @@ class Backups:
                     files[file.STATE_NAME] = state.path
                     if check and self.is_encrypted:
                         await self._check(files)
-                    info = await asyncio.to_thread(self._describe, state.path, begun_unix_ms)
+                    info = await asyncio.to_thread(self._describe, files, begun_unix_ms)
                     extra = {"event": "backup_sending", "position": info.position, "size_bytes": _size(files)}
                     log.info("sending a backup", extra=extra)
                     yield _send(file.write_backup(info, files, self._sources.data_key))
@@ -184,8 +184,9 @@ class Backups:
             await self._sources.documents.ask(worker_pb2.Request(copy_database=asked))
         _remove(target)
 
-    def _describe(self, state: Path, begun_unix_ms: int) -> file.BackupInfo:
-        with closing(open_read_only(state)) as sql:
+    def _describe(self, files: dict[str, Path], begun_unix_ms: int) -> file.BackupInfo:
+        documents = files.get(file.DOCUMENTS_NAME)
+        with closing(open_read_only(files[file.STATE_NAME])) as sql:
             position, stored = load_meta(sql).position, load_members(sql)
         members = decode_members(stored) if stored is not None else Members.of(())
         return file.BackupInfo(
@@ -198,6 +199,7 @@ class Backups:
             members=members.node_ids or tuple(sorted(member.node_id for member in self._config.members)),
             # A digest, since the description is readable without a key, and effect keys are derived from this id.
             origin=hashlib.sha256(b"origin" + members.effects_id).hexdigest()[:16] if members.effects_id else "",
+            documents_origin="" if documents is None else log_name_of_copy(documents).hex(),
         )
 
 

@@ -1,6 +1,6 @@
 """The backup file: a tar archive that `tar` and `sha256sum -c` can read too.
 
-    backup.json    format, cluster id, node, revision, time, version, members, origin
+    backup.json    format, cluster id, node, revision, time, version, members, origins
     contexts.db    the documents as an SQLite database; missing if the node had none
     state.db       everything else
     SHA256SUMS     checksums of the other files; comes last, so a truncated backup lacks it
@@ -56,6 +56,8 @@ class BackupInfo:
         members: node ids of the cluster at that time.
         data_key: of the databases; None if they are plain.
         origin: differs between clusters that were formed under the same id. It is empty in backups of 0.4.0 and older.
+        documents_origin: changes when the node's documents are lost or replaced by an old copy. It is empty in a backup
+            without documents, and in those of 0.4.0 and older.
     """
 
     cluster_id: str
@@ -67,11 +69,20 @@ class BackupInfo:
     members: tuple[str, ...]
     data_key: WrappedKey | None = field(default=None, repr=False)
     origin: str = ""
+    documents_origin: str = ""
 
     def supersedes(self, other: BackupInfo) -> bool:
         """Return whether this backup continues the history of the other one, so that it can take its place."""
         is_same_history = (self.cluster_id, self.group) == (other.cluster_id, other.group)
-        return is_same_history and other.origin in {"", self.origin} and self.position >= other.position
+        has_state = is_same_history and other.origin in {"", self.origin} and self.position >= other.position
+        return has_state and self._has_documents_of(other)
+
+    def _has_documents_of(self, other: BackupInfo) -> bool:
+        """The revision doesn't count edits. A node gets lost documents back from the other members, if it has any."""
+        if other.documents_origin in {"", self.documents_origin}:
+            return True
+        had_no_other_copy = self.node_id == other.node_id and 1 in {len(self.members), len(other.members)}
+        return bool(self.documents_origin) and not had_no_other_copy
 
 
 def write_backup(info: BackupInfo, files: Mapping[str, Path], data_key: DataKey | None = None) -> Iterator[bytes]:
@@ -232,6 +243,7 @@ def _decode_info(path: Path, data: bytes) -> BackupInfo:
             members=tuple(map(str, found["members"])),
             data_key=WrappedKey.from_json(found["data_key"]) if found["format"] == ENCRYPTED_FORMAT else None,
             origin=str(found.get("origin", "")),
+            documents_origin=str(found.get("documents_origin", "")),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise BackupDamagedError(path, f"{INFO_NAME} has no {error}") from error

@@ -49,7 +49,7 @@ _WITHOUT_MAJORITY = (
 
 @click.command("backup")
 @click.argument("target", type=click.Path(), metavar="FILE|FOLDER|s3://BUCKET/PREFIX")
-@click.option("--overwrite", is_flag=True, help="Overwrite the file, unless it has data that the cluster has lost.")
+@click.option("--overwrite", is_flag=True, help="Overwrite the file, unless it has data that the new backup lacks.")
 @click.option("--check/--no-check", default=True, help="Verify the backup afterwards. Needs as much free space again.")
 @click.option("--no-documents", is_flag=True, help="Leave out shared documents, if no node has contexts enabled.")
 @click.option("--require-encryption", is_flag=True, help="Take the backup only from an encrypted node.")
@@ -218,12 +218,12 @@ def _remove_older(repository: BackupRepository, info: BackupInfo, max_age_s: int
 
 
 def _refuse_loss(file: Path, new: BackupInfo) -> None:
-    """Refuse to overwrite a backup of the same cluster that the new one does not supersede."""
+    """Refuse to overwrite a backup that the new one does not supersede."""
     try:
         old = read_info(file)
     except FileNotFoundError, BackupDamagedError:
         return
-    if old.cluster_id == new.cluster_id and not new.supersedes(old):
+    if not new.supersedes(old):
         raise CliError(f"{file} has data that the new backup lacks, so it stays", ExitCode.REFUSED, _AFTER_A_LOSS)
 
 

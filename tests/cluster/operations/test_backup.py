@@ -129,12 +129,15 @@ async def test_backups_on_a_schedule_replace_old_ones_and_the_newest_is_restored
         assert (await client.agent("x").read()).state == {"n": 2}
 
 
-async def test_a_node_that_came_back_empty_replaces_no_backup_even_after_more_writes(tmp_path: Path) -> None:
-    good = tmp_path / "backups" / "prod-20200131T120000Z.tar"
+@pytest.mark.parametrize("new_id", ["prod", "recreated"])
+async def test_a_node_that_came_back_empty_replaces_no_backup_even_after_more_writes(
+    tmp_path: Path, new_id: str
+) -> None:
+    good = tmp_path / "backups" / f"{new_id}-20200131T120000Z.tar"
     good.parent.mkdir()
-    for folder, writes in (("lost", 1), ("empty", 5)):
+    for folder, cluster_id, writes in (("lost", "prod", 1), ("empty", new_id, 5)):
         async with (
-            Cluster(tmp_path / folder, node_ids=["a"], cluster_id="prod", contexts=False) as cluster,
+            Cluster(tmp_path / folder, node_ids=["a"], cluster_id=cluster_id, contexts=False) as cluster,
             cluster.connect() as client,
         ):
             for number in range(writes):

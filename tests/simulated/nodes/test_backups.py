@@ -11,6 +11,7 @@ from tallystick import Client, Reason, Revision, ops
 from tallystick._cluster.backup import stream_backup
 from tallystick.errors import Overloaded, TallystickError, Unavailable
 from tallystick.testing import SimCluster
+from tallystick_node.backups.file import BackupInfo, read_info
 from tallystick_node.backups.limits import BACKUP_STALL_S
 from tallystick_node.consensus.limits import READ_LEASE_S
 from tests.seeds.restored_backups import Saved, restore_all
@@ -128,3 +129,26 @@ async def refused(cluster: SimCluster, reason: Reason) -> None:
         with pytest.raises(TallystickError) as raised:
             await saved_within(client, 8.0)
     assert raised.value.reason is reason
+
+
+def test_a_backup_supersedes_one_from_before_a_restart_but_not_from_before_a_loss_of_contexts(tmp_path: Path) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async def backup() -> BackupInfo:
+            async with cluster.connect() as client, aclosing(stream_backup(client._calls, timeout_s=30.0)) as parts:
+                (tmp_path / "backup").write_bytes(b"".join([part async for part in parts]))
+            return read_info(tmp_path / "backup")
+
+        async with cluster.connect() as client, client.context("plan") as plan:
+            plan.list("findings").append("one")
+        good = await backup()
+        await cluster.stop("a")
+        await cluster.start("a")
+        assert (await backup()).supersedes(good)
+        await cluster.stop("a")
+        assert cluster.lose_documents("a")
+        (cluster.nodes["a"].config.data_folder / "contexts.created").unlink()
+        await cluster.start("a")
+        assert not (await backup()).supersedes(good)
+
+    with SimCluster(nodes=1, seed=1, contexts=True) as cluster:
+        cluster.run(scenario)

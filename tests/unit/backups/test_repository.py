@@ -103,6 +103,27 @@ def test_a_backup_with_data_that_the_newest_lacks_is_neither_removed_nor_passed_
         repository.newest()
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "supersedes"),
+    [
+        ({}, {}, True),
+        ({}, {"cluster_id": "other"}, False),
+        ({}, {"documents_origin": "second"}, False),
+        ({}, {"documents_origin": "second", "members": ("a", "b")}, False),
+        ({}, {"documents_origin": "second", "members": ("b",), "node_id": "b"}, True),
+        ({"members": ("a", "b")}, {"documents_origin": "second", "members": ("a", "b")}, True),
+        ({"members": ("a", "b")}, {"documents_origin": "", "members": ("a", "b")}, False),
+        ({"documents_origin": ""}, {}, True),
+    ],
+    ids=str,
+)
+def test_only_a_backup_of_the_same_store_with_its_documents_supersedes_another(
+    old: dict[str, Any], new: dict[str, Any], supersedes: bool
+) -> None:
+    info = info_of(name(1), documents_origin="first")
+    assert replace(info, **new).supersedes(replace(info, **old)) is supersedes
+
+
 @pytest.mark.slow
 def test_an_unreadable_backup_stays_and_one_without_an_origin_goes(
     repository: BackupRepository, tmp_path: Path

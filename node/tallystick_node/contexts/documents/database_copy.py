@@ -138,5 +138,12 @@ def check_copy(path: Path) -> None:
                         raise DatabaseDamagedError(path, f"a row of {table} does not match its checksum")
 
 
+def log_name_of_copy(path: Path) -> bytes:
+    """Return the name of the update logs in a copy (see `open_database`). It is empty if a full disk kept it out."""
+    with closing(SqliteConnection(path, busy_timeout_s=0, is_frozen=True)) as sql:
+        found = sql.row("SELECT 1 FROM sqlite_schema WHERE name = 'log'") and sql.row("SELECT name FROM log")
+    return found[0] if found else b""
+
+
 def _run_on_thread(job: Callable[[], None]) -> None:
     threading.Thread(target=job, name="copy of the documents", daemon=True).start()
