@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from tallystick._encryption.store_keys import has_store_keys
+from tallystick._encryption.store_keys import check_folder_may_be_plain, has_store_keys
 from tallystick._folder.files import folder_from
 from tallystick._model.consistency import Consistency
 
@@ -96,7 +96,10 @@ def connect(
         endpoints = os.environ.get("TALLYSTICK_ENDPOINTS") or None
         namespace = namespace or os.environ.get("TALLYSTICK_NAMESPACE")
     folder = None if endpoints is None else folder_from(endpoints)
-    early = None if folder is None or has_store_keys(store_key, store_old_key) else _start_early(folder)
+    early = None
+    if folder is not None and not has_store_keys(store_key, store_old_key):
+        check_folder_may_be_plain()
+        early = _start_early(folder)
     from tallystick._client import Client
 
     return Client(

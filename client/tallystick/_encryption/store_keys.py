@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -16,6 +17,14 @@ PLAIN: Final = "plain"
 KEY_VARIABLE: Final = "TALLYSTICK_STORE_KEY"
 OLD_KEY_VARIABLE: Final = "TALLYSTICK_STORE_OLD_KEY"
 RECOVERY_VARIABLE: Final = "TALLYSTICK_STORE_RECOVERY_KEY"
+
+OF_ENCRYPTION: Final = re.compile(r"CRYPT|MASTER.?KEY|^(ENC|DATA|DISK)?.?KEY(.?FILE)?$")
+"""Finds the names that people may guess for the variable with a key, without their prefix."""
+
+OF_KUBERNETES: Final = re.compile(
+    r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
+)
+"""Variables that Kubernetes sets in a pod for each Service whose name begins with `tallystick`."""
 
 _ALIKE: Final = 0.75
 """Minimum similarity (`difflib` ratio) of a misspelt name to that of the key, both without their prefix."""
@@ -84,7 +93,7 @@ def wrong_key(path: Path, problem: str, advice: str | None = None) -> Denied:
 
 def has_store_keys(key: object, old: object) -> bool:
     """Return whether `store_keys_of` has anything to read, in these arguments or in the variables. Raises as it."""
-    return key is not None or old is not None or key_from_environment() is not None or OLD_KEY_VARIABLE in os.environ
+    return key is not None or key_from_environment() is not None or bool(old or os.environ.get(OLD_KEY_VARIABLE))
 
 
 def key_from_environment() -> str | None:
@@ -101,6 +110,22 @@ def key_from_environment() -> str | None:
             problem = f"{name} is not a variable of Tallystick; did you mean {KEY_VARIABLE}? Rename it, or remove it"
             raise Invalid(problem, metadata={"field": "store_key"})
     return None
+
+
+def check_folder_may_be_plain() -> None:
+    """Call this before a store in a folder is used without a key.
+
+    Raises:
+        Invalid: a variable seems meant to encrypt it. Other clients may well share their variables with a node.
+    """
+    for name, value in os.environ.items():
+        prefix, _, rest = name.upper().partition("_")
+        if prefix == "TALLYSTICK" and value and OF_ENCRYPTION.search(rest) and not OF_KUBERNETES.fullmatch(rest):
+            problem = (
+                f"{name} does not encrypt a store in a folder. Set {KEY_VARIABLE} to the store's key, "
+                f'or to "{PLAIN}" if it needs none'
+            )
+            raise Invalid(problem, metadata={"field": "store_key"})
 
 
 def _resembles_key(name: str) -> bool:

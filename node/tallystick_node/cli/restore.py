@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from tallystick import Revision
-from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
+from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE, check_folder_may_be_plain
 from tallystick._util.printable import printable
 from tallystick_node.access.rules import Mode
 from tallystick_node.backups.access import KeptAccess
@@ -268,6 +268,8 @@ class _KeyOptions:
     def for_store(self, source: Path) -> RestoreKeys:
         """Open the keys for the restore of a store in a folder."""
         wrapping = store_key()
+        if KEY_VARIABLE not in os.environ and not self.decrypt:
+            check_folder_may_be_plain()
         if wrapping and (recovery := os.environ.get(RECOVERY_VARIABLE)):
             wrapping.append(read_public_half(Path(recovery)))
         return self._open(source, [], wrapping, KEY_VARIABLE)

@@ -8,10 +8,10 @@ node logs the names of the others.
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
+from tallystick._encryption.store_keys import OF_ENCRYPTION, OF_KUBERNETES
 from tallystick_node.config.settings import ENCRYPTION_KEY, ENVIRONMENT_PREFIX, SETTINGS
 from tallystick_node.config.values import ConfigError
 
@@ -27,15 +27,7 @@ _OF_CLIENTS: Final = frozenset(
 ) | {"RECOVERY_PASSPHRASE", "STORE_KEY", "STORE_OLD_KEY", "STORE_RECOVERY_KEY"}
 """Variables of the command line."""
 
-_OF_ENCRYPTION: Final = re.compile(r"CRYPT|MASTER.?KEY|^(ENC|DATA|DISK)?.?KEY(.?FILE)?$")
-"""Names that people may guess for `encryption_key`."""
-
 _OF_EXAMPLES: Final = "TALLYSTICK_COMMAND"
-
-_OF_KUBERNETES: Final = re.compile(
-    r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
-)
-"""Variables that Kubernetes sets in a pod for each Service whose name begins with `tallystick`."""
 
 
 def without_quotes(environment: Mapping[str, str]) -> dict[str, str]:
@@ -78,7 +70,7 @@ def _unknown(environment: Mapping[str, str]) -> Iterator[str]:
     for name, value in environment.items():
         if not value or not _is_ours(name) or name in known or name in (TEST_MACHINE, _OF_EXAMPLES):
             continue
-        if _OF_KUBERNETES.fullmatch(name[len(ENVIRONMENT_PREFIX) :]) is None:
+        if OF_KUBERNETES.fullmatch(name[len(ENVIRONMENT_PREFIX) :]) is None:
             yield name
 
 
@@ -96,7 +88,7 @@ def _most_similar(rest: str) -> str | None:
     near = difflib.get_close_matches(word, names, n=1, cutoff=_ALIKE)
     if near:
         return names[near[0]]
-    return ENCRYPTION_KEY.variable if _OF_ENCRYPTION.search(word) else None
+    return ENCRYPTION_KEY.variable if OF_ENCRYPTION.search(word) else None
 
 
 def _unquoted(name: str, value: str, *, may_refuse: bool) -> str:

@@ -7,6 +7,7 @@ import itertools
 import os
 import pickle
 import shutil
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
 import tallystick
 from tallystick import connect, ops
@@ -27,6 +29,7 @@ from tallystick.contexts import sqlite_store
 from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.errors import Conflict, Corrupt, Denied, Invalid, Overloaded, Reason
 from tallystick.outbox.storage import OutboxStorage
+from tallystick_node.cli import main
 from tallystick_node.config.settings import SETTINGS
 from tests.cluster.harness.planted import contains, contents, files_with, new_secret
 
@@ -250,6 +253,24 @@ def test_a_misspelt_variable_is_refused_before_a_folder_is_made(name, monkeypatc
         connect(tmp_path / "agents")
     assert A.hex() not in str(refused.value) and not (tmp_path / "agents").exists()
     assert [store_keys_of(given).key for given in (B, "plain")] == [B, None]
+
+
+@pytest.mark.parametrize("name", ["ENCRYPTION_KEY", "STORE_ENCRYPTION_KEY", "MASTER_KEY"])
+async def test_a_variable_for_encryption_refuses_only_a_folder_without_a_key(name, monkeypatch, tmp_path):
+    monkeypatch.setenv("TALLYSTICK_ENCRYPTED_SERVICE_HOST", "10.0.0.1")
+    await connect(tmp_path / "other").close()
+    monkeypatch.setenv(f"TALLYSTICK_{name}", A.hex())
+    monkeypatch.setenv("TALLYSTICK_STORE_OLD_KEY", "")
+    with pytest.raises(Invalid, match=f"TALLYSTICK_{name} ") as refused:
+        connect(tmp_path / "agents")
+    assert A.hex() not in str(refused.value)
+    (tmp_path / "backup.tar").touch()
+    restore = CliRunner().invoke(main, ["restore", str(tmp_path / "backup.tar"), "--store", str(tmp_path / "agents")])
+    assert restore.exit_code and f"TALLYSTICK_{name} " in restore.stderr and not (tmp_path / "agents").exists()
+    for key in (B, "plain"):
+        await connect(tmp_path / "agents", store_key=key).close()
+    with socket.create_server(("127.0.0.1", 0)) as node:
+        await connect(f"127.0.0.1:{node.getsockname()[1]}").close()
 
 
 def test_other_variables_are_no_misspelt_key(monkeypatch):
