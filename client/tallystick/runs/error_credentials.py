@@ -13,12 +13,17 @@ if TYPE_CHECKING:
 KNOWN_KINDS: Final = Redaction(kinds=True)
 
 _HIDDEN: Final = "***"
-_NAMES: Final = r"(?i:password|passwd|pwd|(?<!\$)secret|token|api[_-]?key)"  # "$secret" marks a mere reference.
+_NAMES: Final = (
+    r"(?i:password|passwd|pwd|(?<!\$)secret|token"  # "$secret" marks a mere reference.
+    r"|(?:api|access|secret|private|signing|encryption|master)[_-]?key)"
+)
+_WORD: Final = r"(?:[A-Z]?[a-z]+|[A-Z]+)(?![\w+/=])"
+"""What follows "Basic" in a sentence. Credentials are in Base64 there, which mixes cases and digits."""
 _NAME: Final = re.compile(f"{_NAMES}$")
 _CREDENTIAL: Final = re.compile(
     r"""(://[^\s/:@]*:)[^\s/]+(?=@)"""  # the password in a URL
     r"""|([?&][\w.-]+=)(?!\*\*\*)[^\s&'"]+"""  # any value in its query
-    r"""|(\b(?:Bearer|Basic) |\bsk-)[\w.~+/=-]{12,}"""
+    rf"""|(\bBearer |\bBasic (?!{_WORD})|\bsk-)[\w.~+/=-]{{12,}}"""
     rf"""|({_NAMES}(?:=|['"]: ?+))(?!['"]?\*\*\*|None\b|null\b)(?:'[^']*'?|"[^"]*"?|\S+)"""
 )
 """Where HTTP clients and database drivers quote credentials in their errors. The one group that matches is kept."""

@@ -62,6 +62,22 @@ def test_a_stored_error_has_no_credentials_and_reads_like_the_raised_one(kind):
     assert str(rebuilt_error(stored)) == str(error)
 
 
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        (f"AWS_SECRET_ACCESS_KEY={KEY} SECRET_KEY={KEY}", "AWS_SECRET_ACCESS_KEY=*** SECRET_KEY=***"),
+        (f'{{"privateKey": "{KEY}"}}', '{"privateKey": ***}'),
+        ("Authorization: Basic YXBwOm9wZW4tc2VzYW1l", "Authorization: Basic ***"),
+        ("The Basic subscription has no export", None),
+        ("Use Basic Authentication.", None),
+        ("No row has primary_key=7", None),
+    ],
+)
+def test_credentials_are_hidden_and_other_words_stay(text, shown):
+    error = ValueError(text)
+    assert str(rebuilt_error(stored_error(error))) == str(error) == (shown or text)
+
+
 def test_a_replay_gets_no_changed_field_of_an_object_in_the_error():
     request = rebuilt_error(stored_error(RequestError())).request
     assert request.method == "GET"
