@@ -43,6 +43,10 @@ _NOT_ENFORCED = {
 }
 _ASK_S = 2.0
 _ELECTION_S = 1.5
+_FORMING_ADVICE = (
+    "Start all members: a new cluster forms only once each of them answers and is empty. If these nodes should have "
+    "data, check that their volumes are mounted."
+)
 _SPLIT_ADVICE = (
     "A write acknowledged by one cluster is missing in the other. Start every node with the "
     "same members and cluster_id, or name only the nodes of one cluster with --endpoints."
@@ -84,6 +88,8 @@ async def _once(connection: Connection) -> None:
     if not any(one.status for one in found):
         advice = "; ".join(_mismatches(found))
         raise CliError("no node answers", ExitCode.UNAVAILABLE, advice or NOBODY)
+    if _has_not_formed(found):
+        raise CliError("the cluster has not formed", ExitCode.UNAVAILABLE, _FORMING_ADVICE)
     if not _leaders(found):
         raise CliError(
             "the cluster has no leader",
@@ -150,6 +156,15 @@ def _leaders(found: Sequence[EndpointStatus]) -> list[NodeStatus]:
     return [answer for answer in _answers(found) if answer.role is Role.LEADER]
 
 
+def _has_not_formed(found: Sequence[EndpointStatus]) -> bool:
+    """Return whether the nodes that answer are voters that have never seen an election. A joining node is no voter."""
+    answers = _answers(found)
+    return bool(answers) and all(
+        answer.term == 0 and any(each.node_id == answer.node_id and not each.is_learner for each in answer.members)
+        for answer in answers
+    )
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class _NodeTable:
     """A row for each node. A narrow terminal gets two tables: replication, then storage."""
@@ -179,7 +194,8 @@ def view(found: Sequence[EndpointStatus]) -> Group:
     ]
     parts: list[RenderableType] = [_NodeTable(rows)]
     if not _leaders(found):
-        parts.append(Text("no leader", style="bold red"))
+        why = ": the cluster has not formed, and all members have to start" if _has_not_formed(found) else ""
+        parts.append(Text(f"no leader{why}", style="bold red"))
     parts += [Text(printable(each), style="bold red") for each in _mismatches(found)]
     split = _disagreement(answers)
     if split is not None:
@@ -190,8 +206,9 @@ def view(found: Sequence[EndpointStatus]) -> Group:
         parts.append(
             Text("replicas differ: nodes with the same applied index have different digests", style="bold red")
         )
-    if answers:
-        parts += [*_access(answers), *_encryption(answers), _version(answers)]
+    parts += [*_access(answers), *_encryption(answers)] if answers else []
+    if answers and not _has_not_formed(found):
+        parts.append(_version(answers))
     return Group(*parts)
 
 

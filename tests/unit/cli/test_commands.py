@@ -49,6 +49,7 @@ class ShownNode(Node):
     states: Mapping[int, JSON] = {1: {"a": 1, "keep": [1, 2]}, 2: {"a": 2, "new": EVIL, "keep": [1, 2]}}
     checkpoints: Mapping[str, int] = {"begin": 1, "2": 1}
     role = cluster_pb2.ROLE_LEADER
+    term = 3
 
     async def Read(self, request: state_pb2.ReadRequest, context: _ServicerContext) -> state_pb2.ReadResponse:
         self.requests.append(request)
@@ -66,7 +67,7 @@ class ShownNode(Node):
             header=self.header(),
             node_id=self.name,
             role=self.role,
-            term=3,
+            term=self.term,
             commit_index=9,
             applied_index=7,
             journal_bytes=1536,
@@ -198,6 +199,14 @@ def test_status_shows_the_version_that_the_cluster_uses() -> None:
         assert out.getvalue().splitlines()[-1].startswith(shown)
 
 
+@pytest.mark.parametrize(("learners", "is_new"), [((), True), (("a",), False)], ids=["a voter", "a joining node"])
+def test_status_of_a_cluster_that_has_not_formed_has_no_version(learners: tuple[str, ...], is_new: bool) -> None:
+    empty = dataclasses.replace(status_of("a", Role.FOLLOWER, learners=learners), term=0)
+    out = io.StringIO()
+    Console(file=out, width=200).print(view([EndpointStatus("a:1", empty), EndpointStatus("b:1")]))
+    assert ("has not formed" in out.getvalue(), "peer version" in out.getvalue()) == (is_new, not is_new)
+
+
 def test_status_shows_documents_and_what_wants_a_look() -> None:
     held = tallystick.ContextsStatus(is_up=True, documents=7, loaded=2, subscribers=1, worker_restarts=0, set_aside=0)
     kinds = [None, held, dataclasses.replace(held, set_aside=3), dataclasses.replace(held, is_up=False)]
@@ -213,18 +222,19 @@ def status_of(
     node_id: str, role: Role, *, learners: tuple[str, ...] = (), alarms: tuple[str, ...] = ()
 ) -> tallystick.NodeStatus:
     members = [cluster_pb2.Member(node_id=name, is_learner=name in learners) for name in "abc"]
-    shown = node_status(cluster_pb2.StatusResponse(node_id=node_id, alarms=alarms, members=members))
+    shown = node_status(cluster_pb2.StatusResponse(node_id=node_id, term=1, alarms=alarms, members=members))
     return dataclasses.replace(shown, role=role)
 
 
 @pytest.mark.slow
-async def test_status_without_a_leader_ends_with_3() -> None:
+@pytest.mark.parametrize(("term", "problem"), [(3, "no leader"), (0, "has not formed")])
+async def test_status_without_a_leader_ends_with_3(term: int, problem: str) -> None:
     async with shown_node() as node:
         assert isinstance(node, ShownNode)
-        node.role = cluster_pb2.ROLE_CANDIDATE
+        node.role, node.term = cluster_pb2.ROLE_CANDIDATE, term
         ended = await run_answered("status", "--json", endpoint=node.endpoint)
     assert ended.code == 3
-    assert "no leader" in ended.err
+    assert problem in ended.err
     assert ended.json()
 
 
