@@ -7,7 +7,6 @@ import pytest
 from tallystick import Reason, ops
 from tallystick.teams import deletion
 from tallystick_node.core import limits
-from tests.simulated.agents.test_older_clients import reading
 from tests.simulated.harness.removal import events, kinds, names, play, refused, stored, tables_with
 
 
@@ -149,9 +148,7 @@ def test_a_lease_protects_its_agent_and_ends_with_it():
                 team.delete_prefix("s/")
                 team.agent(holder).delete()
             assert not (await client.agent("s/2").describe_lease()).is_held
-        for version in (None, 3):
-            with reading(version):
-                assert kinds(await events(client))[2:] == ["Lease", "Deleted", "Lease", "Deleted"]
+        assert kinds(await events(client))[2:] == ["Lease", "Deleted", "Lease", "Deleted"]
 
     play(scenario)
 

@@ -9,7 +9,6 @@ import pytest
 from tallystick import Reason, ops
 from tallystick.history import export
 from tallystick_node.storage.state.database import Database
-from tests.simulated.agents.test_older_clients import reading
 from tests.simulated.harness.removal import (
     checkpoint_names,
     database_path,
@@ -54,8 +53,6 @@ def test_no_call_shows_it(restarts):
         *earlier, last = await events(client)
         assert kinds(earlier) == ["Mutation", "Checkpoint", "Mutation", "Forked", "Mutation"]
         assert (last.name, last.seq, last.taken, last.revision) == ("c2", 2, taken.revision, revision)
-        with reading(2):
-            assert await events(client) == earlier
 
     play(scenario, nodes=3)
 

@@ -9,7 +9,6 @@ import pytest
 
 from tallystick import Compacted, Mutation, Reason, ops
 from tallystick_node.core import limits
-from tests.simulated.agents.test_older_clients import reading
 from tests.simulated.harness.removal import (
     START,
     checkpoint_names,
@@ -73,15 +72,14 @@ def test_the_copy_reads_like_its_source_and_outlives_it():
     play(scenario, nodes=3)
 
 
-def test_watches_of_any_client_get_the_history_of_the_copy():
+def test_watches_get_the_history_of_the_copy():
     async def scenario(_, client):
         agent = await written(client, 2)
         await agent.pin("c1")
         watching = asyncio.create_task(events(client, agent="b"))
         await agent.copy_to("b")
         assert kinds(await watching) == ["Mutation", "Checkpoint", "Mutation", "Checkpoint", "Pinned"]
-        with reading(None):
-            assert await events(client, agent="b") == watching.result()
+        assert await events(client, agent="b") == watching.result()
 
     play(scenario)
 

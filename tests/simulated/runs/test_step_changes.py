@@ -26,7 +26,6 @@ from tallystick import (
 from tallystick.runs.steps import StepChange
 from tallystick.schemas import Known
 from tallystick.testing import SimCluster
-from tests.simulated.agents.test_older_clients import reading
 from tests.simulated.harness.schemas import BY_NUMBER, PLANS, begin
 
 
@@ -274,18 +273,15 @@ def test_a_branch_has_the_step_with_its_change_or_neither() -> None:
     run(scenario)
 
 
-def test_programs_of_the_released_version_see_a_change_of_the_state() -> None:
+def test_watches_and_logs_show_a_change_of_the_state() -> None:
     async def scenario(client: Client, agent: Agent, bank: Bank) -> None:
         await agent.step("pay-7", bank.pay, change=receipt)
-        for version, kind in ((None, "state"), (2, "step.completed")):
-            with reading(version):
-                async with aclosing(client.watch(agent="shop", after=Revision(1, 0))) as events:
-                    seen = [(await anext(events)) for _ in range(2)]
-                logged = [mutation async for mutation in agent.log()]
-            watched = [event.mutation for event in seen if isinstance(event, MutationEvent)]
-            assert [mutation.kind for mutation in watched] == ["step.begun", kind]
-            assert watched == logged and logged[-1].operations == (receipt("r-7"),)
-            assert (logged[-1].payload is None) is (version is None)
+        async with aclosing(client.watch(agent="shop", after=Revision(1, 0))) as events:
+            seen = [(await anext(events)) for _ in range(2)]
+        logged = [mutation async for mutation in agent.log()]
+        watched = [event.mutation for event in seen if isinstance(event, MutationEvent)]
+        assert [mutation.kind for mutation in watched] == ["step.begun", "step.completed"]
+        assert watched == logged and logged[-1].operations == (receipt("r-7"),)
 
     run(scenario)
 

@@ -7,7 +7,6 @@ import dis
 import gc
 import sys
 import threading
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -53,14 +52,6 @@ def test_a_change_of_python_is_noticed_and_logged(monkeypatch, caplog, owner, na
     monkeypatch.setattr(owner, name, value)
     assert not hold()
     assert [said in each for each in caplog.messages] == [True]
-
-
-def test_the_site_of_a_call_keeps_its_stored_form():
-    def program():
-        return stacks.call_site(None)
-
-    code = program.__code__
-    assert program() == f"{zlib.crc32(code.co_qualname.encode()):x}.{zlib.crc32(code.co_code + code.co_linetable):x}.1"
 
 
 def test_callers_are_counted_from_the_function_that_asks():

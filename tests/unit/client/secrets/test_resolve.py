@@ -49,9 +49,9 @@ def source():
 
 @pytest.fixture
 async def client(monkeypatch, source):
-    for name in ("CRM_KEY", "OTHER_KEY", "TALLYSTICK_SOME_KEY"):
+    for name in ("CRM_KEY", "OTHER_KEY", "TALLYSTICK_PASSWORD"):
         monkeypatch.setenv(name, VALUE)
-    async with tallystick.connect(NO_NODE, secrets=[Env("CRM_*", "*_SOME_KEY"), source]) as made:
+    async with tallystick.connect(NO_NODE, secrets=[Env("CRM_*", "*_PASSWORD"), source]) as made:
         yield made
 
 
@@ -85,7 +85,7 @@ def test_the_blocking_client_resolves(monkeypatch):
         "env:crm_key",
         "env:CRM_KEY\n",
         "env:CRM_KEY#a",
-        "env:TALLYSTICK_SOME_KEY",
+        "env:TALLYSTICK_PASSWORD",
         "aws:CRM_KEY",
         "",
         VALUE,
