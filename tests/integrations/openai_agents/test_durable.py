@@ -35,6 +35,7 @@ from tests.integrations.loop_checks import (
     LoopChecks,
     check_blocking_tool,
     execute,
+    held,
     pay_in_step,
     replayed,
 )
@@ -511,7 +512,7 @@ def test_a_replay_does_not_change_the_session_again():
 
 
 @pytest.mark.parametrize("place", ["unrecorded", "recorded", "after the wait"])
-def test_a_replay_warns_of_a_change_that_an_older_worker_may_have_made(place):
+def test_a_replay_is_held_before_a_change_that_an_older_worker_may_have_made(place):
     executions = []
 
     async def body(agent):
@@ -525,8 +526,8 @@ def test_a_replay_warns_of_a_change_that_an_older_worker_may_have_made(place):
         await agent.sleep(5)
         await session.add_items([{"role": "user", "content": "bye"}])
 
-    execute(body)
-    assert ["a worker of 0.3.0" in each for each in PROGRAM["warnings"]] == [True] * (place == "unrecorded")
+    with held("new_call") if place == "unrecorded" else nullcontext():
+        execute(body)
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
@@ -697,14 +698,32 @@ async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
 
 
 def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
-    versions = iter([["ann", "bob"], ["bob", "ann"]])
+    customers, served = ["ann", "bob"], []
+
+    def whose(ctx: agents.RunContextWrapper) -> str:
+        return ctx.context["customer"]
+
+    async def serve(customer):
+        tools = [function_tool(whose)]
+        clerk = Agent(name="bot", model=calling("whose"), tools=tools, tool_use_behavior="stop_on_first_tool")
+        served.append((customer, (await run_agent(clerk, "hi", context={"customer": customer})).final_output))
 
     async def body(_):
-        for customer in next(versions):
-            await run_agent(bot(), "hi", context={"customer": customer})
+        for customer in customers:
+            await serve(customer)
 
-    with pytest.raises(tallystick.Invalid, match="in another order"):
-        execute(body)
+    async def reorder(_cluster, client):
+        async with client.worker(replayed):
+            await has_status(run := await client.agent("ann").start(replayed), "waiting")
+            customers.reverse()
+            assert (await is_held(run)).divergence.code == "missing_call"
+            assert served == [("ann", "ann"), ("bob", "bob")]
+            await run.resolve("repeat")
+            await run.result()
+
+    PROGRAM["body"] = body
+    scenario.simulate(reorder)
+    assert served[2:] == [("bob", "bob"), ("ann", "ann")]
 
 
 def test_an_approval_shows_a_very_large_integer_exactly():
@@ -975,7 +994,7 @@ def test_the_cancelled_run_of_a_renamed_agent_ends_after_one_decision():
         run = await changed_during_approval(client, name="renamed")
         await run.cancel()
         async with client.worker(replayed):
-            assert (await is_held(run)).divergence.code == "missing_call"
+            assert (await is_held(run)).divergence.code == "changed_arguments"
             await run.resolve("repeat")
             await has_status(run, "cancelled")
         assert [each async for each in client.questions(holds=True)] == []

@@ -33,6 +33,7 @@ from tallystick.runs import own_objects
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions
+from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import Message, world
 from tests.integrations.late_results import check_effect_after_deadline, check_late_result, check_result_after_deadline
 from tests.integrations.loop_checks import (
@@ -41,6 +42,7 @@ from tests.integrations.loop_checks import (
     LoopChecks,
     check_blocking_tool,
     execute,
+    held,
     replayed,
     take_time,
 )
@@ -586,14 +588,31 @@ async def test_a_blocking_tool_can_ask(endpoints, namespace, ending):
 
 
 def test_runs_with_equal_prompts_for_two_customers_do_not_swap():
-    versions = iter([["ann", "bob"], ["bob", "ann"]])
+    customers, served = ["ann", "bob"], []
+
+    async def whose(ctx: RunContext[dict]) -> str:
+        return ctx.deps["customer"]
+
+    async def serve(customer):
+        clerk = Agent("test", name="bot", tools=[whose], capabilities=[TallystickDurability()])
+        served.append((customer, json.loads((await clerk.run("hi", deps={"customer": customer})).output)["whose"]))
 
     async def body(_):
-        for customer in next(versions):
-            await bot().run("hi", deps={"customer": customer})
+        for customer in customers:
+            await serve(customer)
 
-    with pytest.raises(tallystick.Invalid, match="in another order"):
-        execute(body)
+    async def reorder(_cluster, client):
+        async with client.worker(replayed):
+            await has_status(run := await client.agent("ann").start(replayed), "waiting")
+            customers.reverse()
+            assert (await is_held(run)).divergence.code == "missing_call"
+            assert served == [("ann", "ann"), ("bob", "bob")]
+            await run.resolve("repeat")
+            await run.result()
+
+    PROGRAM["body"] = body
+    scenario.simulate(reorder)
+    assert served[2:] == [("bob", "bob"), ("ann", "ann")]
 
 
 @pytest.mark.long(keep=1)
@@ -727,7 +746,7 @@ def test_a_call_with_invalid_arguments_is_not_made_once_a_deploy_allows_them():
 
 def test_the_model_is_not_told_that_a_finished_call_had_invalid_arguments():
     versions = iter([None, Tool(capped, name="pay")])
-    with pytest.raises(tallystick.Invalid, match="has begun a call of the tool 'pay'"):
+    with held("missing_call"):
         execute(lambda _: answer(bot(next(versions))), [True])
 
 

@@ -6,7 +6,7 @@ import pytest
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore
-from tests.integrations.loop_checks import PROGRAM, execute, replayed, take_time
+from tests.integrations.loop_checks import PROGRAM, execute, held, replayed, take_time
 from tests.integrations.pydantic_ai.test_durable import bot, plain
 from tests.wait import WITHIN_S
 
@@ -40,7 +40,7 @@ def test_later_turns_keep_their_histories(texts):
     assert execute(body) == [[*texts, "second"], [*texts, "second", "third"]]
 
 
-def test_a_replay_may_cancel_a_turn_that_had_finished():
+def test_a_replay_that_cancels_a_turn_which_had_finished_is_held():
     replays = []
 
     async def body(agent):
@@ -52,7 +52,8 @@ def test_a_replay_may_cancel_a_turn_that_had_finished():
         await agent.sleep(60)
         return await say(agent, "third")
 
-    assert execute(body) == ["hi", "second", "third"]
+    with held("missing_call"):
+        execute(body)
 
 
 @pytest.mark.long

@@ -6,19 +6,17 @@ import pytest
 
 import tallystick
 from tests.integrations.durable_scenario import SCRIPTS
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import execute, held
 from tests.integrations.pydantic_ai.test_durable import answer, bot
 
 
-@pytest.mark.long(keep=1)
 @pytest.mark.slow
-@pytest.mark.parametrize(("questions", "warnings"), [(2, 0), (3, 1)])
-def test_the_run_warns_once_two_yeses_have_gone_unused(questions, warnings, monkeypatch):
+def test_the_run_is_held_before_it_asks_a_second_time(monkeypatch):
     monkeypatch.setitem(SCRIPTS, "go", [[("pay", 1)]])
     ids = count(1)
 
     async def pay(amount: int) -> bool:
-        return await tallystick.current_run().agent.ask([amount, min(next(ids), questions)])
+        return await tallystick.current_run().agent.ask([amount, next(ids)])
 
-    execute(lambda _agent: answer(bot(pay), "go"), [True] * questions)
-    assert sum("a new question after each yes" in each for each in PROGRAM["warnings"]) == warnings
+    with held("changed_arguments"):
+        execute(lambda _agent: answer(bot(pay), "go"), [True])

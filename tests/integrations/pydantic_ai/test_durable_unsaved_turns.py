@@ -10,6 +10,7 @@ from pydantic_ai.models.function import FunctionModel
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
+from tests.integrations.deploys import repeat_until_it_goes_on
 from tests.integrations.durable_scenario import pay, simulate, world
 from tests.integrations.loop_checks import PROGRAM, execute
 from tests.integrations.pydantic_ai.test_durable import bot, plain, respond, stream
@@ -110,6 +111,8 @@ def test_a_rejected_retry_is_not_taken_for_the_outage_before_it():
             await has_status(run := await client.agent("ann").start(turn_of_new_conversation), "failed")
             world.error = ModelHTTPError(400, "model")
             await run.retry()
+            # The retry names another conversation, so both its read and its turn are new.
+            assert await repeat_until_it_goes_on(run) == ["changed_arguments"] * 2
             with pytest.raises(Exception, match="400"):
                 await run.result()
         return [each.conversation_id for each in await TallystickConversationStore(client).list_conversations()]
