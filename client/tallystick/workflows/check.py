@@ -203,7 +203,7 @@ class _DryExecution(Execution):
     def _unchecked(self) -> tuple[str, ...]:
         """Return the calls at which the check has stopped, and behind which a worker has more history to repeat."""
         stored, is_behind = self._replay.stored, self._replay.journal.is_behind(self._scope)
-        stopped = [each for each in self._dry.stopped if not (each.step and each.step.step.only_asks)]
+        stopped = [each for each in self._dry.stopped if not _is_only_question(each)]
         calls = [each for each in stopped if is_behind or stored.made_in([each.name]) or _has_own_history(each)]
         return tuple(each.name.removeprefix(ONCE).removeprefix(f"{self.run.name}:") for each in calls)
 
@@ -270,6 +270,11 @@ class _DryExecution(Execution):
                 run = parent
             return run.workflow
         return ""
+
+
+def _is_only_question(call: Call) -> bool:
+    """Return whether no history follows a call's answer. After an interrupt, a graph's node repeats its calls."""
+    return bool(call.step and call.step.step.only_asks) and call.label != "graph.interrupt"
 
 
 def _has_own_history(call: Call) -> bool:
