@@ -147,7 +147,7 @@ def test_a_blocking_plain_run_raises_conflict_before_it_pays_again(agent):
 def test_patched_gives_a_blocking_workflow_the_new_code_once_it_is_past_its_history(client, agent):
     def with_fee(agent):
         for order in ("o1", "o2"):
-            if agent.patched("fee"):
+            if agent.patched(f"fee-{order}"):
                 pay(order, 1)
             pay(order, 10)
             agent.receive()
