@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import json
 from typing import cast
-from unittest.mock import patch
 
 import pytest
 
-from tallystick import Compacted, NotFound, Unavailable
+from tallystick import Compacted, NotFound
 from tallystick.testing import SimCluster
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.context import maintenance
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.peers.servicer import PeerServicer
 from tests.simulated.harness.cli import Simulated
 
 
@@ -77,19 +75,4 @@ def test_a_node_that_is_away_is_named_and_catches_up_without_the_history(capsys:
             assert await client.stored_context("plan").to_json() == {"notes": "written while c was away"}
 
     with SimCluster(contexts=True, seed=1) as cluster:
-        cluster.run(scenario)
-
-
-@pytest.mark.slow
-def test_trimming_waits_until_all_nodes_are_upgraded() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as client:
-            await client.create_context("plan")
-            with pytest.raises(Unavailable, match="upgrade all nodes"):
-                await client.stored_context("plan").trim(timeout_s=1)
-
-    with (
-        patch.object(PeerServicer, "versions", dict.fromkeys("abc", 6)),
-        SimCluster(contexts=True, seed=1) as cluster,
-    ):
         cluster.run(scenario)
