@@ -72,10 +72,14 @@ class Matching:
         scope = call.caller.scope
         if stored.id not in scope.run.replay.journal.cursor(scope).after_error or stored.origin.given == call.given:
             return False
-        # A better prompt is the usual reason for a retry, so a model call may rely on the item that it names.
-        has_item = call.step is not None and call.step.step.asks_model and bool(call.step.identity)
-        is_only = self._history.find(call_name(self._run, call.label, call.digest, 2)) is None
-        return not (has_item and is_only and not stored.origin.in_handler)
+        if scope.run.replay.after_error(scope).is_in_doubt(stored):
+            return False
+        has_twin = self._history.find(call_name(self._run, call.label, call.digest, 2)) is not None
+        if has_twin or not (call.step and call.step.identity):
+            return True
+        # A cleanup that meets its own kind may rely on the item that it names. So may a model call, because a better
+        # prompt is the usual reason for a retry.
+        return call.caller.handling is None if stored.origin.in_handler else not call.step.step.asks_model
 
     async def take_stored(self, call: Call) -> None:
         """Give a counted step the digest and the count of the stored call that it repeats, if those are others."""

@@ -93,7 +93,7 @@ def test_new_code_behind_a_patch_finds_what_the_old_one_did() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         async def support(agent: Agent, tickets: list[int]) -> None:
             for ticket in tickets:
-                if is_new and await agent.patched("skip-sent") and await steps.send.done(ticket):
+                if is_new and await agent.patched(f"skip-sent-{ticket}") and await steps.send.done(ticket):
                     continue
                 await steps.send(ticket, await steps.draft(f"t{ticket}"))
 

@@ -638,7 +638,7 @@ SPARE = {
         "a cleanup that names its item changes": (
             guarded(OUTAGE, does(pay_by_order, 7, "old")),
             guarded(OUTAGE, does(pay_by_order, 7, "new")),
-            [],
+            [RETRIED],
             PAID,
         ),
         "the failed call gets another argument": (seq(PAY, OUTAGE), seq(PAY, does(outage, "mended")), [], PAID),

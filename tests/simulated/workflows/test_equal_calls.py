@@ -104,6 +104,28 @@ async def test_a_retry_does_not_take_the_report_of_its_error_for_another_call(cl
     assert happened == ["failed", "mended", "shipped"]
 
 
+@tallystick.workflow
+async def reports_each_error(agent):
+    try:
+        await fetch()
+    except ConnectionError:
+        await notify(7, f"failed with {PROMPT[0]}")
+        raise
+
+
+@simulated()
+async def test_a_retry_that_fails_again_finds_the_report_that_names_its_item(cluster, client):
+    PROMPT[0] = "old"
+    async with client.worker(reports_each_error):
+        run = await client.agent("a").start(reports_each_error)
+        await has_status(run, "failed")
+        PROMPT[0] = "new"
+        await run.retry()
+        await has_status(run, "failed")
+        assert (await run.info()).retries == 1
+    assert happened == ["failed with old"]
+
+
 @tallystick.step
 async def clean_up():
     happened.append("cleans up")

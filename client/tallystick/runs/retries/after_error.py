@@ -23,6 +23,7 @@ from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
+from tallystick.runs.history import StoredCall
 from tallystick.runs.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.retries.skipped_work import SkippedWork, id_of, is_only_counted
@@ -138,6 +139,10 @@ class AfterError:
         """Return whether the stored call with this name belongs to work that the retry has yet to reach."""
         _, digest, count = call_parts(name)
         return self._skipped is not None and self._skipped.is_early(id_of(digest, count), self._newest_result_seq)
+
+    def is_in_doubt(self, stored: StoredCall) -> bool:
+        """Return whether the code gets this call only for now, so that its next new call would hold the run."""
+        return self._skipped is not None and self._skipped.has_taken(stored)
 
     async def call_begins(self, call: Call) -> None:
         """Record a call that has been identified, and warn if it gets an outcome that the retry has overtaken."""

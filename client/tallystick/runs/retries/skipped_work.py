@@ -111,6 +111,10 @@ class SkippedWork:
         gaps = self._open_gaps(newest_result_seq)
         return any(gap.places.get(call_id, -1) > gap.end for gap in gaps)
 
+    def has_taken(self, stored: StoredCall) -> bool:
+        """Return whether a stored call is the last one that the code has taken in a gap."""
+        return any(each.id == stored.id for gaps in self._gaps if gaps for each in gaps[0].taken[-1:])
+
     def _open_gaps(self, newest_result_seq: float) -> Iterator[_Gap]:
         for gaps in self._gaps:
             while gaps and gaps[0].listing.value["followed"][gaps[0].end] in self.asked:
