@@ -104,7 +104,8 @@ async def test_a_step_that_reads_its_key_warns_if_its_arguments_have_changed(clu
 
 
 @tallystick.step(identified_by="order")
-async def set_status(order, status): ...
+async def set_status(order, status):
+    happened.append(status)
 
 
 @tallystick.workflow
@@ -118,9 +119,10 @@ async def ships(agent):
 
 
 @simulated()
-async def test_a_retry_warns_if_a_step_without_a_key_gets_the_result_of_its_handler(cluster, client):
+async def test_a_retry_makes_its_own_call_of_a_step_without_a_key_that_its_handler_has_called(cluster, client):
     async with client.worker(ships):
-        assert "with its new arguments" in await warnings_of(await failed_and_retried(client, ships))
+        assert await warnings_of(await failed_and_retried(client, ships)) == ""
+    assert happened == ["failed", "shipped"]
 
 
 @tallystick.step
