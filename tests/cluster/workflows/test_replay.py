@@ -89,7 +89,7 @@ def agent(client, request):
     return client.agent(tallystick.quote(request.node.name))
 
 
-@tallystick.step(name="pay")
+@tallystick.step(name="replay.pay")
 def pay(order, amount, *, effect_key):
     effects.append((order, amount))
     return amount
@@ -123,7 +123,7 @@ def test_a_blocking_workflow_is_held_before_it_pays_again(client, agent):
     with client.worker(changing):
         agent.send("go on")
         found = until_sync(lambda: run.info().divergence)
-        assert (found.code, found.new_call, found.arguments) == ("changed_arguments", "pay", ("amount",))
+        assert (found.code, found.new_call, found.arguments) == ("changed_arguments", "replay.pay", ("amount",))
         run.resolve("keep")
         assert run.result(timeout_s=WITHIN_S) == "go on"
     assert effects == [("o1", 10)]
