@@ -292,9 +292,12 @@ async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cl
         if cleanup == "lost reply":  # The retry was to continue with the refund, which may have happened.
             assert (await is_held(run)).divergence.code == "changed_arguments"
             await run.resolve("repeat")
+        elif cleanup == "notice":  # Only a person knows that the confirmation is another notice than the delay.
+            assert (await is_held(run)).divergence.code == "retried_call"
+            await run.resolve("repeat")
         await run.result(timeout_s=60)
     assert "still counts them as done" in caplog.text
-    assert ("hasn't called" in str((await run.info()).warnings)) == (cleanup == "notice")
+    assert "hasn't called" not in str((await run.info()).warnings)
 
 
 async def pays_order(agent, order):
