@@ -209,7 +209,7 @@ async def _wait(statement: Statement, calls: Calls, place: Place, last: str) -> 
     async def after_first(tasks: list[_Task]) -> str:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         first = calls.winner(place.site(statement), "&".join(sorted(task.result() for task in done)))
-        return await caught(execute(statement.blocks[-1], calls, place, first))
+        return await caught(execute(statement.blocks[-1], calls, place.in_lane("w"), first))
 
     return await _beside(statement, calls, place, last, after_first)
 
@@ -219,7 +219,7 @@ async def _as_completed(statement: Statement, calls: Calls, place: Place, last: 
 
     async def after_each(tasks: list[_Task]) -> str:
         for number, ended in enumerate(asyncio.as_completed(tasks)):
-            inner = place.in_round(number)
+            inner = place.in_lane("w").in_round(number)
             outcome = calls.winner(inner.site(statement), await ended)
             outcome = await caught(execute(statement.blocks[-1], calls, inner, outcome))
         return outcome
