@@ -20,8 +20,9 @@ class Divergence:
             "renamed_step" if a step seems to have another name, "new_call" if the code makes a call that the run
             hasn't made there, and "missing_call" if it skips a stored one. With "new_error", the code has raised an
             error before it had repeated the history. With "retried_call", a retry makes a call that resembles one from
-            after the error. Any other code names a doubt that only the message explains, and "earlier_release" a hold
-            by a worker of 0.4.0 or before.
+            after the error. With "refused", a run of 0.4.0 or before does something for which a new run gets an error.
+            Any other code names a doubt that only the message explains, and "earlier_release" a hold by a worker of
+            0.4.0 or before.
         message: What differs, in at most three sentences. It ends with `remedy`.
         new_call: The function that the code calls now, such as "shop.pay"; or "" if it has ended.
         stored_call: The function that the run has called at that place; or "".

@@ -88,6 +88,7 @@ class RunHistory:
         digests: the digests in the names of the steps of earlier executions.
         causes: by name, the whole causes of those steps, but for those that are gone.
         clock: numbers what this execution does.
+        has_old_calls: a release before 0.5.0 has begun the run.
     """
 
     def __init__(self, run: str, log: RunLog) -> None:
@@ -97,6 +98,7 @@ class RunHistory:
         self.digests: Final[set[str]] = set()
         self.causes: Final[dict[str, str]] = {}
         self.clock: Final = itertools.count(THIS_EXECUTION)
+        self.has_old_calls = False
         self._run, self._log = run, log
         self._all: dict[str, StoredCall] = {}
         self._by_scope: dict[str, list[StoredCall]] = defaultdict(list)
@@ -135,6 +137,7 @@ class RunHistory:
         """Add a call unless one of its name is known, and return the one that is kept."""
         if (found := self._all.setdefault(call.name, call)) is call:
             self.ids.add(call.id)
+            self.has_old_calls |= call.is_old and call.seq < THIS_EXECUTION
             self._by_scope[call.origin.scope_id].append(call)
         return found
 

@@ -1,0 +1,94 @@
+"""A refusal is an error in a new run, and a hold in a run that an earlier release has begun."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+import tallystick
+from tallystick import Invalid
+from tallystick.runs.origin import Origin
+from tallystick.runs.refusals import refusal, refuse
+from tallystick.runs.scope import CURRENT
+from tests.simulated.workflows.harness import happened, note, simulated
+from tests.simulated.workflows.held_runs import code, deploy, paying, result_of, waiting
+
+pytestmark = pytest.mark.slow
+
+
+async def awaited():
+    await refuse(CURRENT.get(), Invalid("that is not allowed"))
+
+
+async def raised():
+    raise refusal(CURRENT.get(), Invalid("that is not allowed"))
+
+
+async def in_a_task():
+    await asyncio.gather(raised())
+
+
+@tallystick.step
+async def in_a_step():
+    await raised()
+
+
+def refused_by(call):
+    async def body(agent):
+        await paying(5)(agent)
+        await agent.receive()
+        try:
+            await call()
+        except Invalid:
+            await note("undone")
+            return "refused"
+        return "allowed"
+
+    return body
+
+
+async def first_part(agent):
+    await paying(5)(agent)
+
+
+async def nothing():
+    pass
+
+
+async def begun_by_earlier_release(client, monkeypatch):
+    cause = Origin.cause.fget
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Origin, "cause", property(lambda origin: cause(replace(origin, arguments=""))))
+        return await waiting(client, first_part)
+
+
+@pytest.mark.parametrize("call", [awaited, raised, in_a_task, in_a_step])
+@simulated()
+async def test_a_new_run_gets_the_error(cluster, client, call):
+    run = await waiting(client, first_part)
+    code.body = refused_by(call)
+    for _ in range(2):
+        await client.agent("a").send("go on")
+    assert await result_of(client, run) == "refused"
+
+
+@pytest.mark.parametrize("call", [awaited, raised, in_a_task, in_a_step])
+@simulated()
+async def test_an_earlier_run_is_held_until_its_code_is_mended(cluster, client, monkeypatch, call):
+    run = await begun_by_earlier_release(client, monkeypatch)
+    (info,) = await deploy(client, refused_by(call), run)
+    assert (info.divergence.code, happened) == ("refused", [("pay", "o1", 5)])
+    if call is not in_a_step:  # Its history has the begin of that step.
+        code.body = refused_by(nothing)
+        await client.agent("a").send("go on")
+        await run.retry()
+        assert await result_of(client, run) == "allowed"
+
+
+@simulated()
+async def test_a_person_can_give_an_earlier_run_the_error(cluster, client, monkeypatch):
+    run = await begun_by_earlier_release(client, monkeypatch)
+    await deploy(client, refused_by(raised), run)
+    await client.agent("a").send("go on")
+    await run.resolve("repeat")
+    assert await result_of(client, run) == "refused"
