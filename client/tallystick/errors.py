@@ -77,6 +77,10 @@ class Reason(enum.StrEnum):
     RUN_NOT_FOUND = "RUN_NOT_FOUND"
     RUN_CONFLICT = "RUN_CONFLICT"
     RUN_CIRCLE = "RUN_CIRCLE"
+    SHARED_THREAD = "SHARED_THREAD"
+    CHANGED_DEPENDENCIES = "CHANGED_DEPENDENCIES"
+    EFFECT_IN_DOUBT = "EFFECT_IN_DOUBT"
+    GRAPH_NOT_DURABLE = "GRAPH_NOT_DURABLE"
     AGENT_BUSY = "AGENT_BUSY"
     SCHEMA_NOT_FOUND = "SCHEMA_NOT_FOUND"
     SCHEMA_CONFLICT = "SCHEMA_CONFLICT"
@@ -434,6 +438,18 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.RUN_CIRCLE: ErrorRule(
         Conflict, StatusCode.ABORTED, "Start the other run on another agent, or return without waiting for its result."
     ),
+    Reason.SHARED_THREAD: ErrorRule(
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "Pass a new `thread_id` for each item, or a fixed one if the turns are one conversation.",
+    ),
+    Reason.CHANGED_DEPENDENCIES: ErrorRule(
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "Return the data, or write it to the agent's state. An attribute with `cache` in its name may change.",
+    ),
+    Reason.EFFECT_IN_DOUBT: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
+    Reason.GRAPH_NOT_DURABLE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.AGENT_BUSY: ErrorRule(
         Conflict, StatusCode.ABORTED, "Wait for that run, or start this one with another `if_busy`."
     ),
