@@ -234,7 +234,10 @@ class _Histories:
                 self._world.works = True
                 await asyncio.sleep(2 * TIMEOUT_S)  # until the person has answered all questions
             for site, effects in self._world.effects.items():
-                if effects[0].kind.startswith("once") and sum(not each.has_failed for each in effects) > 1:
+                happened = [each.outcome for each in effects if not each.has_failed]
+                if site in self._world.cancelled:  # It runs again after a cut, and its key gets the same answer.
+                    happened = list(set(happened))
+                if effects[0].kind.startswith("once") and len(happened) > 1:
                     raise Broken(f"repeat: {site} happened twice")
 
     async def workflow_late(self) -> None:

@@ -478,7 +478,7 @@ class Journal:
         """Note that the code has cancelled a call. A replay waits for the same cut, without making the call."""
         scope = call.caller.scope
         is_made = call.is_admitted and not self.is_behind(scope)
-        is_delayed = not call.has_outcome and self._awaits_cut(scope)
+        is_delayed = not call.has_outcome and (self._awaits_cut(scope) or self._history.find(call.name) is not None)
         if (note := self._cut_of(call.name)) is None and (is_made or is_delayed):
             note = self._notes.add(CUT, digest_of(call.name), {**call.record, "after_s": round(after_s, 3)})
             self.call_has_failed(call, note)

@@ -60,7 +60,7 @@ from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.lost_changes import LostChanges
 from tallystick.runs.matching import Matching
-from tallystick.runs.notes import BEGUN, CHILD_BEGUN, COUNTED, FAILURE, KEYED, Note, Notes
+from tallystick.runs.notes import BEGUN, CHILD_BEGUN, COUNTED, CUT, FAILURE, KEYED, Note, Notes
 from tallystick.runs.origin import Origin, arguments_text
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
@@ -627,8 +627,8 @@ class Replay:
                 call.to_forget.clear()
                 await self.notes.write()
                 # A replay has to know that a tool has begun, since a guardrail may now refuse it. The same goes
-                # for the fallback after a timeout.
-                needs_begin = step.is_tool or step.is_budgeted or bool(scope.last_cuts)
+                # for whatever follows a timeout, or the replay would make the call that was cut off again.
+                needs_begin = step.is_tool or step.is_budgeted or self.notes.has_any(CUT)
                 return await self.log.step(
                     call.name,
                     effect,

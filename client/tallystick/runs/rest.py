@@ -47,10 +47,11 @@ def survey_of(scope: Scope) -> Survey:
 
 def lacks_places(scope: Scope, survey: Survey) -> bool:
     """Return whether a task waits for a pool, a lock or a permit, which a call that waits for the history may have."""
-    in_threads = sum(each.caller.is_thread for each in scope.calling) if scope.task else 0
-    has_queue = 0 in scope.threads.copy().values() or _LEAST_POOL <= in_threads < survey.count_at_work()
+    in_threads = sum(each.caller.is_thread for each in scope.calling)
+    fills_default_pool = scope.task is not None and _LEAST_POOL <= in_threads < survey.count_at_work()
     return (
-        has_queue
+        fills_default_pool
+        or (in_threads > 0 and 0 in scope.threads.copy().values())
         or any(each.label == LIMIT and each.is_admitted and not each.has_outcome for each in scope.calling)
         or survey.waits_for_lock()
     )

@@ -104,3 +104,15 @@ def test_outcomes_keep_their_order_while_a_task_with_a_semaphore_waits_for_a_thr
     race = ("race", [("thread", ["keyed"])], ["ask"])
     for seed in range(6):
         passes(seed, ["late"], block_of("plain", ("semaphore", [race], ["plain"], ["plain"])))
+
+
+@pytest.mark.slow
+def test_a_cut_call_is_not_made_again_if_its_fallback_is_a_task_group():
+    for seed in range(3):
+        passes(seed, ["everywhere"], block_of(("wait_for", ["stalled"], [("task_group", ["plain"], [])])))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [730329, 730804])
+def test_a_cut_is_remembered_if_it_comes_while_the_call_waits_for_the_history(seed):
+    passes(seed, ["patched"])
