@@ -9,7 +9,7 @@ from examples import model
 QUESTIONS = 20
 RESEARCHERS = 6
 
-ask = tallystick.step(model.ask)  # A step that fails is tried five times, with growing pauses.
+ask = tallystick.step(attempts=5)(model.ask)  # The pauses between the attempts grow.
 
 
 async def investigate(agent, team, task):

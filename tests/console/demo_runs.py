@@ -31,7 +31,7 @@ async def find_order(order):
     return {"item": "linen armchair", "eur": 240}
 
 
-@tallystick.step
+@tallystick.step(attempts=2)
 async def track_parcel(order):
     await asyncio.sleep(0.4)
     if (key := id(asyncio.get_running_loop())) not in _FAILED:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tallystick.runs.limits.step_limit import StepLimit
 
 ATTEMPTS: Final = 5
-"""How often a failing step is tried in one call, unless `attempts` says otherwise."""
+"""How often a failing step is tried in one call, if it may be repeated and `attempts` doesn't say otherwise."""
 
 FIRST_PAUSE_S: Final = 0.5
 LONGEST_PAUSE_S: Final = 60.0
@@ -84,9 +84,14 @@ class RetryPolicy:
 
     attempts: int = ATTEMPTS
     retry_on: RetryOn | None = None
-    backoff: Backoff = FIRST_PAUSE_S
+    backoff: Backoff | None = None
     timeout_s: float | None = None
     limit: StepLimit | None = None
+
+    @property
+    def usual_attempts(self) -> int:
+        """The default of `attempts`. A failed call may have had its effect, so nothing is repeated unasked."""
+        return 1 if self.retry_on is None and self.backoff is None else ATTEMPTS
 
     def problem(self) -> str | None:
         """Return what is wrong with the options, to follow the name of the step; None if they are valid."""
@@ -94,7 +99,7 @@ class RetryPolicy:
             return "has attempts below 1"
         if self.timeout_s is not None and not (_is_seconds(self.timeout_s) and self.timeout_s > 0):
             return "has a timeout_s that is not a number of seconds above 0"
-        if not (callable(self.backoff) or _is_seconds(self.backoff)):
+        if not (self.backoff is None or callable(self.backoff) or _is_seconds(self.backoff)):
             return "has a backoff that is neither a number of seconds nor a function"
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in self._classes() or ()):
             return "has a retry_on that is neither a class of exceptions, nor a list of them, nor a function"
@@ -117,8 +122,8 @@ class RetryPolicy:
             if (pause_s := self.backoff(attempt)) > LONGEST_BACKOFF_S:
                 logger.warning("the backoff of a step asks for a pause of more than a year, so the step waits a year")
             return min(max(0.0, pause_s), LONGEST_BACKOFF_S)
-        grown_s = self.backoff * 2.0 ** min(attempt - 1, 64)
-        return min(grown_s, max(LONGEST_PAUSE_S, self.backoff)) * rng.uniform(0.5, 1.0)
+        first_s = FIRST_PAUSE_S if self.backoff is None else self.backoff
+        return min(first_s * 2.0 ** min(attempt - 1, 64), max(LONGEST_PAUSE_S, first_s)) * rng.uniform(0.5, 1.0)
 
     def _wanted(self, error: Exception) -> bool | float | None:
         if (classes := self._classes()) is not None:

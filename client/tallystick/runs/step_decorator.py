@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 from tallystick._util.must_await import MustAwait
 from tallystick.errors import Invalid, TallystickError
 from tallystick.runs.current import CURRENT
-from tallystick.runs.retry import ATTEMPTS, FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
+from tallystick.runs.retry import ATTEMPTS, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
 from tallystick.runs.step_types import AfterOne, AfterSeveral, AsyncStep, Decorator, FilledFirst, PlainStep
 
@@ -49,7 +49,7 @@ def step(
     identified_by: str | Sequence[str] | None = None,
     attempts: int | None = None,
     retry_on: RetryOn | None = None,
-    backoff: Backoff = FIRST_PAUSE_S,
+    backoff: Backoff | None = None,
     timeout_s: float | None = None,
     limit: Limit | None = None,
     limit_key: str | Callable[..., object] | None = None,
@@ -66,7 +66,7 @@ def step(
     identified_by: str | Sequence[str] | None = None,
     attempts: int | None = None,
     retry_on: RetryOn | None = None,
-    backoff: Backoff = FIRST_PAUSE_S,
+    backoff: Backoff | None = None,
     timeout_s: float | None = None,
     limit: Limit | None = None,
     limit_key: str | Callable[..., object] | None = None,
@@ -79,11 +79,12 @@ def step(
     anything new. `identified_by`, `name` and `Agent.patched` declare such a change. Outside a run, a step stores
     nothing, and you have to pass its `effect_key` or `state` yourself.
 
-    A call that fails is tried again after a growing pause. If the last attempt fails too, the run remembers the error,
-    so that code which has caught it takes the same path after a restart. The run keeps up to 200 attributes of the
-    error, of 64 KiB each, and the errors nested in it to a depth of 3. It warns if a replay can't find the error's
-    class. A `CancelledError` that the step raises by itself is remembered like any other error. In a workflow,
-    `sys.exit` in a step fails the run with a `RuntimeError`, and the worker continues.
+    A call that fails may have had its effect, so it is tried again only if the step has `effect_key`, `attempts`,
+    `retry_on` or `backoff`. The run remembers the last error, so that code which has caught it takes the same path
+    after a restart. The run keeps up to 200 attributes of the error, of 64 KiB each, and the errors nested in it to a
+    depth of 3. It warns if a replay can't find the error's class. A `CancelledError` that the step raises by itself is
+    remembered like any other error. In a workflow, `sys.exit` in a step fails the run with a `RuntimeError`, and the
+    worker continues.
 
     Example:
         @tallystick.step
@@ -128,17 +129,17 @@ def step(
             and its other arguments have changed, it is first repeated with the stored ones, and the run gets a warning.
             Only arguments that are JSON are stored for that, so such a step refuses template strings.
             After `retry`, a workflow instead asks a person whether that call has happened.
-        attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
-            `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`. The last
+        attempts: How often a failing call is tried. The default is 1, or 5 for a step that has `effect_key`,
+            `retry_on` or `backoff`. To end the attempts early, use `raise tallystick.GiveUp(error)`. The last
             error of an inner step ends them too, since that step has had its own attempts.
         retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
             or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`,
             `AttributeError` and the signals of agent frameworks, such as `ModelRetry` or a limit on turns.
             Tallystick's own errors aren't retried, unless the step of a workflow can't reach a
             vault or another store. See also `tallystick.is_transient`.
-        backoff: The first pause in seconds, which doubles with each attempt up to a minute. You can also pass a
-            function that gets the number of the failed attempt and returns the pause, which can last at most a year. If
-            the error's response has a longer `Retry-After`, the step waits for that long, up to an hour.
+        backoff: The first pause in seconds, 0.5 by default, which doubles with each attempt up to a minute. You can
+            also pass a function that gets the number of the failed attempt and returns the pause, which can last at
+            most a year. If the error's response has a longer `Retry-After`, the step waits for that, up to an hour.
         timeout_s: The time limit of each attempt in seconds, for an `async def` only. An attempt that takes longer
             fails with `TimeoutError`, although its effect may have happened.
         limit: A `tallystick.Limit`, of which each attempt takes a permit. The wait doesn't count for `timeout_s`.
@@ -180,7 +181,7 @@ def model_call(
     identified_by: str | Sequence[str] | None = None,
     attempts: int | None = None,
     retry_on: RetryOn | None = None,
-    backoff: Backoff = FIRST_PAUSE_S,
+    backoff: Backoff | None = None,
     timeout_s: float | None = None,
     limit: Limit | None = None,
     limit_key: str | Callable[..., object] | None = None,
@@ -197,7 +198,7 @@ def model_call(
     identified_by: str | Sequence[str] | None = None,
     attempts: int | None = None,
     retry_on: RetryOn | None = None,
-    backoff: Backoff = FIRST_PAUSE_S,
+    backoff: Backoff | None = None,
     timeout_s: float | None = None,
     limit: Limit | None = None,
     limit_key: str | Callable[..., object] | None = None,

@@ -28,7 +28,7 @@ from tallystick.runs.identity import STEP_LABELS, check_label, function_name, on
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.losses import first_loss
-from tallystick.runs.retry import GiveUp, RetryPolicy
+from tallystick.runs.retry import ATTEMPTS, GiveUp, RetryPolicy
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -422,7 +422,7 @@ def step_function(
     """Check a function and its options, and return it as a step.
 
     Args:
-        attempts: replaces those of `retry`.
+        attempts: replaces those of `retry`; None for the default.
 
     Raises:
         Invalid: the options do not fit the function or each other.
@@ -432,10 +432,9 @@ def step_function(
     if isinstance(once_per, set | frozenset) and len(once_per) > 1:
         raise _refused(label, "has a set as once_per, whose order differs from process to process. Give it a list")
     per = (once_per,) if isinstance(once_per, str) else tuple(once_per)
-    if attempts is None and per and EFFECT_KEY not in signature.parameters and retry.retry_on is None:
-        attempts = 1  # Nothing would recognize a second call.
-    if attempts is not None:
-        retry = replace(retry, attempts=attempts)
+    if attempts is None:
+        attempts = ATTEMPTS if EFFECT_KEY in signature.parameters else retry.usual_attempts
+    retry = replace(retry, attempts=attempts)
     identifying = None if identified_by is None else _identifying(identified_by, signature, label, per)
     _check(function, signature, label, name, per, retry)
     accepts = [each for key, each in signature.parameters.items() if key not in _FILLED]

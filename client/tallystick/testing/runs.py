@@ -130,7 +130,7 @@ def run(
 def replace_step(step: Callable[..., object], body: Callable[..., object]) -> Iterator[None]:
     """Let a step call `body` in place of its function within the block, in the whole process.
 
-    It stays a step with the same name and options, so its results are stored and its failures are retried.
+    It stays a step with the same name and options, so its results are stored and it gets the same attempts.
 
     Example:
         with replace_step(draft, lambda text: "Hello"):

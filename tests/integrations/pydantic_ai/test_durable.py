@@ -318,7 +318,7 @@ def test_several_turns_of_one_run_are_saved_once_each():
 
 
 def test_a_step_that_is_tried_again_saves_its_turn_once():
-    @tallystick.step
+    @tallystick.step(attempts=2)
     async def converse():
         run = tallystick.current_run()
         await turn.function(run.agent, "hi")
@@ -330,7 +330,7 @@ def test_a_step_that_is_tried_again_saves_its_turn_once():
 
 
 def test_no_step_retries_a_message_to_the_model():
-    @tallystick.step
+    @tallystick.step(attempts=2)
     async def pay(amount: int) -> str:
         world.begun[amount] += 1
         raise ModelRetry("The card was declined.")

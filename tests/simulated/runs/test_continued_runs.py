@@ -383,7 +383,7 @@ def test_the_timeout_of_a_step_is_remembered(world, run_warnings):
 
 
 def test_an_attempt_that_timed_out_keeps_the_failures_of_its_steps(world):
-    @step(timeout_s=2)
+    @step(timeout_s=2, attempts=2)
     async def outer():
         try:
             await world.flaky("bad")

@@ -138,7 +138,7 @@ def test_a_step_sees_every_other_write() -> None:
 def test_a_failed_attempt_leaves_nothing_in_the_state() -> None:
     failures = [ConnectionError()]
 
-    @tallystick.step()
+    @tallystick.step(attempts=2)
     async def mark(state: dict[str, Any]) -> None:
         state["messages"][0]["marks"] = state["messages"][0].get("marks", 0) + 1
         if failures:

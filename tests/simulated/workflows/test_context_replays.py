@@ -95,7 +95,7 @@ async def test_a_dataclass_with_a_factory_needs_a_key(cluster, client):
 
 @tallystick.workflow
 async def edits_with_changing_values(agent):
-    @tallystick.step
+    @tallystick.step(attempts=2)
     async def answer_and_edit():
         happened.append("attempt")
         await agent.edit_context("plan", partial(add_item, len(happened)), key="answer")
@@ -117,7 +117,7 @@ async def test_other_values_repeat_no_edit_that_has_a_key(cluster, client):
 
 @tallystick.workflow
 async def edits_in_a_step(agent, has_keys):
-    @tallystick.step
+    @tallystick.step(attempts=2)
     async def add_items():
         for item in "abc":
             await agent.edit_context("plan", partial(add_item, item), key=item if has_keys else "")
@@ -324,7 +324,7 @@ async def test_two_lambdas_cannot_share_a_key(cluster, client):
 
 @tallystick.workflow
 async def reads_in_step(agent):
-    @tallystick.step
+    @tallystick.step(attempts=2)
     async def poll_the_plan():
         content = await agent.read_context("plan")
         await agent.edit_context("plan", partial(add_item, 1), key="first")

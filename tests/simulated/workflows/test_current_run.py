@@ -10,7 +10,7 @@ from tallystick.secrets import Env
 from tests.simulated.workflows.harness import happened, has_happened, killed_afterwards, simulated
 
 
-@tallystick.step
+@tallystick.step(attempts=2)
 async def second_attempt():
     run = tallystick.current_run()
     happened.append((run.attempt, run.effect_key))

@@ -400,7 +400,7 @@ async def test_a_retry_repeats_the_failed_call_inside_a_step_that_the_code_had_l
 
 @simulated()
 async def test_a_step_warns_if_it_is_tried_again_after_an_undo_without_a_key(cluster, client):
-    @tallystick.step
+    @tallystick.step(attempts=2)
     async def works_under_lock():
         await note("lock")
         try:
@@ -415,7 +415,7 @@ async def test_a_step_warns_if_it_is_tried_again_after_an_undo_without_a_key(clu
 @pytest.mark.parametrize(("key", "fails_first", "balance"), [(None, False, 20), ("k", False, 10), (None, True, 10)])
 @simulated()
 async def test_a_step_warns_if_its_next_attempt_appends_again(cluster, client, key, fails_first, balance):
-    @tallystick.step
+    @tallystick.step(attempts=2)
     async def credit():
         if fails_first:
             await fails_once.__wrapped__("bank")

@@ -191,14 +191,14 @@ async def test_a_retry_continues_under_a_limit_that_has_protected_no_outcome(clu
     assert happened == ["withdrawn"]
 
 
-@tallystick.step
+@tallystick.step(attempts=2)
 async def reads_and_fails_once():
     await balance()
     if world.pop("is_down", False):
         raise ConnectionError
 
 
-@tallystick.step(limit=MUTEX)
+@tallystick.step(limit=MUTEX, attempts=2)
 async def is_repeated():
     await balance()
     if world.pop("is_down", False):

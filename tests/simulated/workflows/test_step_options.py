@@ -45,6 +45,37 @@ async def test_a_model_call_is_tried_again_only_after_a_transient_error(cluster,
     assert len(happened) == attempts
 
 
+async def without_key():
+    happened.append("sent")
+    raise KeyError("id")
+
+
+async def with_key(*, effect_key):
+    await without_key()
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "attempts"),
+    [
+        (without_key, {}, 1),
+        (without_key, {"timeout_s": 5}, 1),
+        (without_key, {"attempts": 2}, 2),
+        (without_key, {"retry_on": KeyError}, ATTEMPTS),
+        (without_key, {"backoff": 0}, ATTEMPTS),
+        (with_key, {}, ATTEMPTS),
+        (with_key, {"attempts": 1}, 1),
+    ],
+)
+@simulated()
+async def test_a_step_is_tried_again_only_if_its_options_allow_that(cluster, client, function, options, attempts):
+    async def sends(_agent):
+        await tallystick.step(**options)(function)()
+
+    with pytest.raises(KeyError):
+        await client.agent("a").run(sends)
+    assert len(happened) == attempts
+
+
 @tallystick.model_call(timeout_s=5)
 async def overloaded():
     happened.append("asked")

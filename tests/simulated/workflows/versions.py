@@ -286,7 +286,7 @@ def in_attempts(*parts):
         if number < len(parts):
             raise ConnectionError
 
-    return in_step(attempt)
+    return in_step(attempt, attempts=len(parts) + 1)
 
 
 def drafts_and_pays(prompt, step=think):

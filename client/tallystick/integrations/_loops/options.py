@@ -68,7 +68,7 @@ class LoopOptions:
 
     def __init__(self, model_calls: StepOptions | None, tool_calls: StepOptions | None, price: Price | None) -> None:
         self.model: Final = _policy("model_calls", model_calls or {}, _ModelRetries())
-        for_tools = RetryPolicy() if "retry_on" in (tool_calls or {}) else ONE_ATTEMPT
+        for_tools = RetryPolicy() if (tool_calls or {}).keys() & {"retry_on", "backoff"} else ONE_ATTEMPT
         self.tool: Final = _policy("tool_calls", tool_calls or {}, for_tools)
         rates = price if isinstance(price, Mapping) else {}
         has_rates = rates.keys() == {"input_tokens", "output_tokens"}
