@@ -26,6 +26,8 @@ class Since(enum.IntEnum):
     """A worker of 0.4.0 gets no run that a later worker has claimed."""
     KEPT_BEGINS = 9
     """Retention keeps the mutations that have begun the steps of runs."""
+    MESSAGES_TO_RUNS = 9
+    """A message can be for one run of an agent."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

@@ -3950,6 +3950,27 @@ class SyncRunHandle[ResultT]:
         """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
         return self._portal.run(self._inner.info())
 
+    def send(self, message: object, *, key: Key | None = None) -> None:
+        """Send a message that only this run can take with `Agent.receive`, such as the reply that it waits for.
+
+        The run gets these messages and those of `Agent.send` in the order in which they were sent. One that it hasn't
+        taken by its end is dropped, and never reaches another run. A failed run keeps them for its retry.
+
+        Example:
+            client.agent("users/ann").get_run("booking-7").send("yes", key=event_id)
+
+        Args:
+            message: JSON of at most 512 KiB, or a value that Pydantic converts to JSON. It can't be None.
+            key: An idempotency key, which is a text, a number or a UUID. Another message to this run with the same key
+                is dropped without an error, also after the run has ended.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, the run has ended.
+            QuotaExceeded: 1,000 messages are already waiting for the run.
+            Undecided: The message may have been stored. Repeat the call with `key=error.metadata["idempotency_key"]`.
+        """
+        self._portal.run(self._inner.send(message, key=key))
+
     def cancel(self, *, force: bool = False, descendants: bool = False) -> None:
         """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.
 

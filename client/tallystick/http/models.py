@@ -83,9 +83,13 @@ class NewRun(_Body):
 
 
 class NewMessage(_Body):
-    """A message for the inbox of an agent. It can be any JSON but null."""
+    """A message for the inbox of an agent. It can be any JSON but null.
+
+    With the id of a `run`, only that run can receive it, and it is refused with 409 once the run has ended.
+    """
 
     message: Any
+    run: str | None = None
 
     @field_validator("message")
     @classmethod

@@ -186,7 +186,8 @@ async def send_message(
     request: Request, agent: Name, body: models.NewMessage, idempotency_key: IdempotencyKey = None
 ) -> None:
     """Add a message to the inbox of an agent, where it stays until a run receives it."""
-    await (await admit(request, Need("send", agent))).client.agent(agent).send(body.message, key=idempotency_key)
+    receiver = (await admit(request, Need("send", agent))).client.agent(agent)
+    await (receiver if body.run is None else receiver.get_run(body.run)).send(body.message, key=idempotency_key)
 
 
 @router.get("/v1/questions", response_model=models.QuestionPage)

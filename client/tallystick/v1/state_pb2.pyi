@@ -1336,6 +1336,7 @@ class ListAgentsRequest(_message.Message):
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     ASKER_PREFIX_FIELD_NUMBER: _builtins.int
+    COUNTS_ENDED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     after: _builtins.str
@@ -1346,6 +1347,8 @@ class ListAgentsRequest(_message.Message):
     """order by the newest event instead of by name; `after` must be empty"""
     asker_prefix: _builtins.str
     """For a listing of questions: the node may leave out those of agents without this prefix."""
+    counts_ended: _builtins.bool
+    """`prefix` is the whole name of a question: count the ended questions that had its id"""
     @_builtins.property
     def options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -1363,10 +1366,11 @@ class ListAgentsRequest(_message.Message):
         newest_first: _builtins.bool = ...,
         before: _common_pb2.Revision | None = ...,
         asker_prefix: _builtins.str = ...,
+        counts_ended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "asker_prefix", b"asker_prefix", "before", b"before", "limit", b"limit", "namespace", b"namespace", "newest_first", b"newest_first", "options", b"options", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "asker_prefix", b"asker_prefix", "before", b"before", "counts_ended", b"counts_ended", "limit", b"limit", "namespace", b"namespace", "newest_first", b"newest_first", "options", b"options", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1436,9 +1440,15 @@ class ListAgentsResponse(_message.Message):
     AGENTS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     IS_NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    HAS_ENDED_OF_OTHERS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     is_newest_first: _builtins.bool
     """repeats `newest_first` of the request"""
+    ended: _builtins.int
+    """with `counts_ended`: those of the same agent, up to a limit"""
+    has_ended_of_others: _builtins.bool
+    """with `counts_ended`: another agent that the caller may see had one"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1450,10 +1460,12 @@ class ListAgentsResponse(_message.Message):
         agents: _abc.Iterable[Global___AgentInfo] | None = ...,
         more: _builtins.bool = ...,
         is_newest_first: _builtins.bool = ...,
+        ended: _builtins.int = ...,
+        has_ended_of_others: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "header", b"header", "is_newest_first", b"is_newest_first", "more", b"more"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "ended", b"ended", "has_ended_of_others", b"has_ended_of_others", "header", b"header", "is_newest_first", b"is_newest_first", "more", b"more"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -879,12 +879,18 @@ class SendMessageRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
+    RUN_KEY_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """identifies a retry"""
     value: _builtins.bytes
     """JSON"""
     actor: _builtins.str
+    run: _builtins.str
+    """the id of the only run that may receive it; refused as RUN_CONFLICT once that has ended"""
+    run_key: _builtins.str
+    """takes the place of `key` with `run`, so that a node which doesn't know `run` refuses the call"""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     @_builtins.property
@@ -896,11 +902,13 @@ class SendMessageRequest(_message.Message):
         key: _builtins.str = ...,
         value: _builtins.bytes = ...,
         actor: _builtins.str = ...,
+        run: _builtins.str = ...,
+        run_key: _builtins.str = ...,
         for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "for_run", b"for_run", "key", b"key", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "for_run", b"for_run", "key", b"key", "run", b"run", "run_key", b"run_key", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

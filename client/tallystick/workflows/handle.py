@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON, check_text
+from tallystick._model.json import JSON, Key, check_text, key_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
@@ -139,6 +139,29 @@ class RunHandle[ResultT]:
                 if any(map(is_hold, (await self._store.get(each.agent, each.id, is_brief=True)).run.questions)):
                     return each
         return None
+
+    async def send(self, message: object, *, key: Key | None = None) -> None:
+        """Send a message that only this run can take with `Agent.receive`, such as the reply that it waits for.
+
+        The run gets these messages and those of `Agent.send` in the order in which they were sent. One that it hasn't
+        taken by its end is dropped, and never reaches another run. A failed run keeps them for its retry.
+
+        Example:
+            await client.agent("users/ann").get_run("booking-7").send("yes", key=event_id)
+
+        Args:
+            message: JSON of at most 512 KiB, or a value that Pydantic converts to JSON. It can't be None.
+            key: An idempotency key, which is a text, a number or a UUID. Another message to this run with the same key
+                is dropped without an error, also after the run has ended.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, the run has ended.
+            QuotaExceeded: 1,000 messages are already waiting for the run.
+            Undecided: The message may have been stored. Repeat the call with `key=error.metadata["idempotency_key"]`.
+        """
+        if not self._id:
+            raise Invalid("the id of a run can't be empty", reason=Reason.INVALID_NAME, metadata={"field": "id"})
+        await send(self._store, self._store.ref(self._agent), message, key_text(key), self._id)
 
     async def cancel(self, *, force: bool = False, descendants: bool = False) -> None:
         """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.
@@ -454,8 +477,10 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
     return agent, run_id
 
 
-async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, given_key: str | None) -> None:
-    """Add a message to an inbox. A run that calls this sends it once."""
+async def send(
+    store: WorkflowStore, ref: common_pb2.AgentRef, message: object, given_key: str | None, run: str = ""
+) -> None:
+    """Add a message to an inbox, for any run or for the one with this id. A run that calls this sends it once."""
     if message is None:
         raise Invalid(
             "a message cannot be None, which `receive` returns if there is none", metadata={"field": "message"}
@@ -466,11 +491,12 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
 
     async def write(key: str) -> None:
         check_no_masked_secret(message, value)
-        await store.send(ref, with_shape(identity[2], sent_shape(message)), store.calls.key(given_key or key))
+        await store.send(ref, with_shape(identity[2], sent_shape(message)), store.calls.key(given_key or key), run)
 
-    identity: list[JSON] = [store.namespace, ref.agent, value, given_key]
-    values = Values([store.namespace, ref.agent, message, given_key], identity)
-    await recorded("agent.send", identity, write, target=identity[:2], values=values)
+    to_run = [run] if run else []
+    identity: list[JSON] = [store.namespace, ref.agent, value, given_key, *to_run]
+    values = Values([store.namespace, ref.agent, message, given_key, *to_run], identity)
+    await recorded("agent.send", identity, write, target=[*identity[:2], *to_run], values=values)
 
 
 async def schedule(

@@ -475,14 +475,15 @@ class WorkflowStore:
     async def resume(self) -> bool:
         return (await self.write(lambda stub: stub.ResumeRuns, workflow_pb2.ResumeRunsRequest())).was_paused
 
-    async def send(self, ref: common_pb2.AgentRef, message: JSONLike, key: str) -> None:
-        request = workflow_pb2.SendMessageRequest(agent=ref, key=key, value=self.values.text(message), actor=self.actor)
+    async def send(self, ref: common_pb2.AgentRef, message: JSONLike, key: str, run: str = "") -> None:
+        request = workflow_pb2.SendMessageRequest(agent=ref, value=self.values.text(message), actor=self.actor, run=run)
+        request.key, request.run_key = ("", key) if run else (key, "")
         try:
             await self.write(lambda stub: stub.SendMessage, request, key)
         except Invalid as error:  # Nodes count the shape in the size, and those before 0.4.0 also compare it.
             if error.reason not in (Reason.TOO_LARGE, Reason.KEY_REUSED) or without_shape(message) is message:
                 raise
-            await self.send(ref, without_shape(message), key)
+            await self.send(ref, without_shape(message), key, run)
             if error.reason is Reason.TOO_LARGE:
                 logger.warning("a message to agent %s is so large that its objects were sent as plain JSON", ref.agent)
 

@@ -49,7 +49,7 @@ from tallystick_node.services.replicated_log import (
 from tallystick_node.services.schema_checks import RequestedAppend, SchemaChecks, before_unchecked, is_unchecked
 from tallystick_node.services.visible import VisibleLogs, visible_page
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError
-from tallystick_node.storage.pages import Page
+from tallystick_node.storage.pages import NameRange, Page
 from tallystick_node.storage.state.queries import (
     At,
     AtCheckpoint,
@@ -386,9 +386,15 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             for info, log in zip(listed, page.items, strict=True):
                 if asker := self._visible.known_asker(log.target.agent):
                     info.agent.owner.agent = asker
-        return state_pb2.ListAgentsResponse(
+        response = state_pb2.ListAgentsResponse(
             header=self._headers.make(), agents=listed, more=page.more, is_newest_first=request.newest_first
         )
+        if request.counts_ended and any(log.target.agent == request.prefix for log in page.items):
+            find = partial(self._reads.ended_questions, request.namespace, request.prefix)
+            response.ended, others = self._log.read_or_stop(find)
+            shown = (not narrow(NameRange.of_name(each)).is_empty for each in others)
+            response.has_ended_of_others = self._log.read_or_stop(lambda: any(shown))
+        return response
 
     async def _newest_agents(self, request: state_pb2.ListAgentsRequest, narrow: visible.Narrow) -> Page[LogRecord]:
         if request.after:

@@ -210,7 +210,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def SendMessage(self, request: pb.SendMessageRequest, context: Context) -> pb.SendMessageResponse:
         target, actor = _target(request.agent), calls.actor(context, request.actor)
-        command = inbox.SendMessage(self._log.unix_ms(), target, request.key, request.value, actor, request.for_run)
+        key = request.run_key if request.run else request.key
+        command = inbox.SendMessage(
+            self._log.unix_ms(), target, key, request.value, actor, request.for_run, request.run
+        )
         try:
             done = await self._log.submit(command, calls.timeout_s(context), inbox.MessageResult)
         except Invalid as error:  # The white space behind a message is its shape, which older clients don't send.
@@ -451,7 +454,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         attempts = 0
         for _ in range(limits.INBOX_MESSAGES):
             message = self._read(lambda: self._rows.taken_by(target, step) or self._rows.first_message(target))
-            if message is None or message.taker:
+            if message is None or message.taker == step:
                 return pb.TakeMessageResponse(header=self._headers.make(), value=message.value if message else b"")
             if self._log.knows_time and 0 < request.until_unix_ms < min(message.sent_unix_ms, self._log.unix_ms()):
                 return pb.TakeMessageResponse(header=self._headers.make(), is_late=True)

@@ -157,7 +157,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(runs.ResumeRuns, runs.resume),
         _command(runs.RemoveEndedRuns, runs.remove_ended),
         _command(output.AddOutput, output.add),
-        _command(inbox.SendMessage, inbox.send),
+        _command(inbox.SendMessage, inbox.send, run=Since.MESSAGES_TO_RUNS),
         _command(inbox.TakeMessage, inbox.take),
         _command(schedules.SetSchedule, schedules.set_schedule),
         _command(schedules.DeleteSchedule, schedules.delete),

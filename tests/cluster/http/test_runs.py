@@ -127,6 +127,7 @@ async def test_output_is_resumed_and_then_ends_for_good(http, client):
 
     shown = [(each["event"], each["value"]) for each in before + after]
     assert shown == [("value", "one\n\ndata: two"), ("value", {"n": 3}), ("end", "done")]
+    assert refusal(await http.post("agents/a/messages", json={"message": "late", "run": "1"})) == (409, "RUN_CONFLICT")
     assert (await http.get("agents/a/runs/1/output", headers={"Last-Event-ID": stream.last_id})).status_code == 204
     assert refusal(await http.get("agents/a/runs/2/output")) == (404, "RUN_NOT_FOUND")
 

@@ -184,7 +184,7 @@ SAMPLES = [
     output.AddOutput(
         7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),), 7, 8, "c1", True, (8, 6), "u"
     ),
-    inbox.SendMessage(7, AGENT, "key", b"[1]", "me", "token"),
+    inbox.SendMessage(7, AGENT, "key", b"[1]", "me", "token", "run"),
     inbox.TakeMessage(7, AGENT, 2, 3, "s", step_begun_mutation("s", 1, b"", ""), TAKEN, "me", 4),
     permits.AskPermit(
         7,

@@ -2559,10 +2559,12 @@ class SendMessage(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     value: _builtins.bytes
     actor: _builtins.str
+    run: _builtins.str
     for_run: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
@@ -2573,11 +2575,12 @@ class SendMessage(_message.Message):
         key: _builtins.str = ...,
         value: _builtins.bytes = ...,
         actor: _builtins.str = ...,
+        run: _builtins.str = ...,
         for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "key", b"key", "target", b"target", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "key", b"key", "run", b"run", "target", b"target", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,7 +10,15 @@ from tallystick_node.core import checks, leases, limits, steps
 from tallystick_node.core.steps import BeginStep, EndStep
 from tallystick_node.core.types import Applied, Mutation, Target
 from tallystick_node.core.workflows import references, runs
-from tallystick_node.core.workflows.records import Message, Wait, WaitKind, check_agent, check_label, check_value
+from tallystick_node.core.workflows.records import (
+    Message,
+    Wait,
+    WaitKind,
+    address,
+    check_agent,
+    check_label,
+    check_value,
+)
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
@@ -18,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SendMessage:
-    """Add a JSON value to an inbox. A retry is recognized by its `key`."""
+    """Add a JSON value to an inbox. A retry is recognized by its `key`. With a `run`, only that one can take it."""
 
     time_unix_ms: int
     target: Target
@@ -26,10 +34,13 @@ class SendMessage:
     value: bytes
     actor: str = ""
     for_run: str = ""
+    run: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
         check_label("key", self.key)
+        if self.run:
+            check_label("run", self.run)
         check_value("message", self.value, limits.JSON_DEPTH - 1)  # The step that takes it adds a level.
         checks.check_actor(self.actor)
 
@@ -70,7 +81,9 @@ class MessageResult(NamedTuple):
 
 def send(tables: Tables, command: SendMessage) -> Applied:
     rows, target, now = tables.workflows, command.target, command.time_unix_ms
-    if (known := rows.message(target, command.key)) is not None:
+    run = runs.find_run(tables, target, command.run) if command.run else None
+    taker = address(run.number) if run else ""
+    if (known := rows.message(target, taker + command.key)) is not None:
         if known.value != command.value:
             raise Invalid(
                 f"agent {target.agent!r} has already got another message with the key {command.key!r}",
@@ -78,7 +91,14 @@ def send(tables: Tables, command: SendMessage) -> Applied:
                 metadata={"key": command.key},
             )
         return Applied(MessageResult(known, replayed=True))
-    if rows.count_messages(target) >= limits.INBOX_MESSAGES:
+    if run and run.status.has_ended:
+        status = run.status.name.lower()
+        raise Conflict(
+            f"run {run.id!r} of agent {target.agent!r} has ended as {status}, so it receives no more messages",
+            reason=Reason.RUN_CONFLICT,
+            metadata={"run": run.id, "status": status},
+        )
+    if rows.count_messages(target, taker) >= limits.INBOX_MESSAGES:
         raise QuotaExceeded(
             f"the inbox of agent {target.agent!r} already has {limits.INBOX_MESSAGES} messages, the maximum",
             reason=Reason.INBOX_QUOTA,
@@ -88,7 +108,14 @@ def send(tables: Tables, command: SendMessage) -> Applied:
     references.check_payloads(tables, target, command.value)
     events = runs.create_agent(tables, target, now, command.actor, command.key)
     message = Message(
-        rows.next_number(), target.namespace, target.agent, command.key, command.actor, now, command.value
+        rows.next_number(),
+        target.namespace,
+        target.agent,
+        taker + command.key,
+        command.actor,
+        now,
+        command.value,
+        taker,
     )
     rows.save_message(message)
     references.refer_to_payloads(tables, target, message.number, now, command.value)

@@ -17,6 +17,7 @@ from tallystick_node.core.workflows.records import (
     Text,
     Wait,
     WaitKind,
+    address,
 )
 from tallystick_node.core.workflows.references import (
     save_text,
@@ -89,7 +90,8 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
         if permit.run == run.number:
             rows.permits.remove(permit)
     events = release(tables, run, now, actor)
-    if status is not RunStatus.FAILED:  # A retry still needs the answers.
+    if status is not RunStatus.FAILED:  # A retry still needs the answers and the messages.
+        discard_messages(tables, run, now)
         events += withdraw_questions(tables, run, now, waits)
     wake_waiters(tables, run.namespace, run.number, now)
     return events
@@ -102,6 +104,13 @@ def release(tables: Tables, run: RunRecord, now: int, actor: str) -> list[Event]
     events = leases.release_lease(tables, ReleaseLease(now, run.target, run.epoch, actor)).events if is_held else ()
     update_queue(tables, run.target, now)
     return list(events)
+
+
+def discard_messages(tables: Tables, run: RunRecord, now: int) -> None:
+    """Let the unread messages for a run count as taken, so that their keys are kept as long as those of others."""
+    rows, waiting = tables.workflows, address(run.number)
+    while (message := rows.taken_by(run.target, waiting)) is not None:  # They are at most `INBOX_MESSAGES`.
+        rows.save_message(message._replace(taker=f"{waiting}unread", taken_unix_ms=now))
 
 
 def withdraw_questions(tables: Tables, run: RunRecord, now: int, waits: Sequence[Wait] = ()) -> list[Event]:

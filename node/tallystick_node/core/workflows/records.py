@@ -222,7 +222,11 @@ class OutputEvent(NamedTuple):
 
 
 class Message(NamedTuple):
-    """A message in an inbox. `taker` names the step that has taken it, and is empty until then."""
+    """A message in an inbox. `taker` names the step that has taken it.
+
+    Until then, `taker` is empty, or the `address` of the only run that may take it. The key of such a message begins
+    with that address too, and it counts as taken once that run can no longer take it.
+    """
 
     number: int
     namespace: str
@@ -233,6 +237,15 @@ class Message(NamedTuple):
     value: bytes
     taker: str = ""
     taken_unix_ms: int = 0
+
+    @property
+    def is_for_one_run(self) -> bool:
+        return self.key.startswith("\t")
+
+
+def address(run: int) -> str:
+    """Return what marks the messages for the run with this number. No client's key and no step's name has a tab."""
+    return f"\t{run}\t"
 
 
 class Schedule(NamedTuple):
@@ -549,11 +562,11 @@ class WorkflowTables(Protocol):
     def message(self, target: Target, key: str) -> Message | None: ...
 
     def first_message(self, target: Target) -> Message | None:
-        """Return the oldest message that is not taken."""
+        """Return the oldest message that is not taken, and is for any run or for the one that has the turn."""
         ...
 
-    def count_messages(self, target: Target) -> int:
-        """Count the messages that are not taken."""
+    def count_messages(self, target: Target, taker: str = "") -> int:
+        """Count the messages that wait for any run, or for the one with this address."""
         ...
 
     def taken_by(self, target: Target, taker: str) -> Message | None: ...

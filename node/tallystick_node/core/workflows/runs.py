@@ -27,6 +27,7 @@ from tallystick_node.core.types import MAIN, Applied, Target
 from tallystick_node.core.workflows import budgets, lineage, permits, suspects
 from tallystick_node.core.workflows.cancels import cancel_children, cancel_runs
 from tallystick_node.core.workflows.queues import (
+    discard_messages,
     end_run,
     is_done,
     is_planned,
@@ -505,7 +506,7 @@ def end(tables: Tables, command: EndRun) -> Applied:
     run = running_run(tables, command.target, command.number, command.epoch)
     check_payloads(tables, run.target, command.result)
     for taker in command.unseen:
-        if (message := rows.taken_by(run.target, taker)) is not None:
+        if (message := rows.taken_by(run.target, taker)) is not None and not message.is_for_one_run:
             rows.save_message(message._replace(taker="", taken_unix_ms=0))
     if command.has_given_up:
         rows.save_mark(run, Mark.GAVE_UP, [run.retries])
@@ -580,6 +581,7 @@ def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
         rows.save_run(run._replace(output_bytes=0))
     for run in _removable(rows.ended(command.runs_before_unix_ms, most, keeps_needed=keeps)):
         events += withdraw_questions(tables, run, now)
+        discard_messages(tables, run, now)
         for number in (run.number, OF_OUTPUT + run.number):
             refer_to_payloads(tables, run.target, number, now)
         lineage.hand_back_usage(rows, [run.number])

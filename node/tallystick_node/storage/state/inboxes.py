@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tallystick_node.core.types import Target
-from tallystick_node.core.workflows.records import Message
+from tallystick_node.core.workflows.records import Message, address
 from tallystick_node.storage.sqlite import Value
 from tallystick_node.storage.state.workflow_rows import AGENT, WorkflowRows
 
@@ -18,10 +18,12 @@ class Inboxes(WorkflowRows):
         return self._message(f"WHERE {AGENT} AND key = ?", *target[:2], key)
 
     def first_message(self, target: Target) -> Message | None:
-        return self.taken_by(target, "")
+        turn = f"SELECT number FROM runs INDEXED BY runs_in_queue WHERE {AGENT} AND status < 4 AND has_turn = 1"
+        firsts = (self.taken_by(target, taker) for taker in ("", address(self._number(turn, *target[:2]))))
+        return min(filter(None, firsts), default=None)
 
-    def count_messages(self, target: Target) -> int:
-        return self._number(f"SELECT count(*) FROM messages WHERE {AGENT} AND taker = ''", *target[:2])
+    def count_messages(self, target: Target, taker: str = "") -> int:
+        return self._number(f"SELECT count(*) FROM messages WHERE {AGENT} AND taker = ?", *target[:2], taker)
 
     def taken_by(self, target: Target, taker: str) -> Message | None:
         which = f"INDEXED BY messages_by_taker WHERE {AGENT} AND taker = ? ORDER BY number LIMIT 1"

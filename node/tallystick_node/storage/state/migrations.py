@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.state.ended_questions import ENDED_QUESTIONS_INDEX
 from tallystick_node.storage.state.workflow_schema import (
     INDEXED_TABLES,
     STAGE_TABLE,
@@ -23,7 +24,14 @@ from tallystick_node.storage.state.workflow_schema import (
 OLDEST_FORMAT: Final = 4
 """The format of release 0.1.0."""
 
-ADDED: Final = {5: WORKFLOW_TABLES, 6: INDEXED_TABLES, 7: (STAGE_TABLE,)}
+ADDED: Final = {
+    5: WORKFLOW_TABLES,
+    6: INDEXED_TABLES,
+    7: (
+        ENDED_QUESTIONS_INDEX,
+        STAGE_TABLE,
+    ),
+}
 """The statements that each later format adds."""
 
 FORMAT: Final = max(ADDED)

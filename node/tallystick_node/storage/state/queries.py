@@ -46,6 +46,7 @@ from tallystick_node.storage.state.caches import CachedHead
 from tallystick_node.storage.state.causality import CausalityQueries
 from tallystick_node.storage.state.checkpoint_search import Found, Range, Search, search_checkpoints
 from tallystick_node.storage.state.contexts import ContextQueries
+from tallystick_node.storage.state.ended_questions import ended_questions
 from tallystick_node.storage.state.event_gaps import Gap, may_have_events
 from tallystick_node.storage.state.events import EVENT_SELECT, event_bytes, event_of, transaction_end
 from tallystick_node.storage.state.leases import LeaseQueries
@@ -408,6 +409,10 @@ class StateQueries:
         """Return the `main` logs of the agents whose names start with `prefix` and sort after `after`, by name."""
         rows = self._agent_rows(LOG_SELECT, namespace, within.cut(*NameRange.with_prefix(prefix)), after, limit + 1)
         return Page([log_of(self._sql, row).record for row in rows[:limit]], len(rows) > limit)
+
+    def ended_questions(self, namespace: str, name: str) -> tuple[int, list[str]]:
+        """See `ended_questions.ended_questions`."""
+        return ended_questions(self._sql, namespace, name)
 
     def newest_agents(
         self, namespace: str, before: int | None, names: NameRange, limit: int
