@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC
+from functools import partial
 from typing import Any, Final
 
 _CAUSES: Final = 8
@@ -19,8 +20,12 @@ _TRANSIENT_CLASSES: Final = frozenset({
     "Timeout", "ChunkedEncodingError",  # requests
     "ClientConnectionError", "ClientPayloadError",  # aiohttp
     "APIConnectionError",  # openai, anthropic
-    "ModelEmptyResponseError",  # pydantic_ai
+    "ModelTimeoutError",  # agents
+    "ModelEmptyResponseError", "ModelRequestTimeout", "ModelConnectionError", "ModelRateLimitError",  # pydantic_ai
+    "ModelUnavailableError", "ModelServerError",
 })  # fmt: skip
+_EMPTY_ACCOUNTS: Final = ("insufficient_quota", "billing_error", "ModelQuotaExceededError")
+"""How OpenAI, Anthropic and Pydantic AI say that an account has no credit left, which may come with a 429."""
 TRANSIENT_EVENTS: Final = (
     "server_error", "server_is_overloaded", "rate_limit_exceeded",  # openai
     "api_error", "overloaded_error", "rate_limit_error", "timeout_error",  # anthropic
@@ -32,7 +37,9 @@ def is_transient(error: BaseException) -> bool:
     """Return whether a request that failed with this error may succeed later. Use it as the `retry_on` of a step.
 
     It is true for timeouts, lost connections, a provider that fails in the middle of a stream, and the HTTP statuses
-    408, 425, 429 and 5xx, except 501 and 505. It is false for all other errors, such as a 400 or a bug in the step.
+    408, 425, 429 and 5xx, except 501 and 505. It is false for all other errors, such as a 400, an account without
+    credit or a bug in the step. If the response has the header `x-should-retry`, or the error has LangChain's
+    `is_retryable`, that decides.
 
     It knows the errors of `openai`, `anthropic`, `httpx`, `requests`, `aiohttp` and `urllib`, others that have a
     `status_code`, and errors that were raised `from` one of these. It doesn't know the `RuntimeError` with which
@@ -44,15 +51,17 @@ def is_transient(error: BaseException) -> bool:
         async def think(messages):
             return await model.chat.completions.create(model="gpt-5-mini", messages=messages)
     """
+    if any(kind in _EMPTY_ACCOUNTS for each in _chain(error) for kind in _kinds(each)):
+        return False
+    if (verdict := _headers(error).get("x-should-retry")) in ("true", "false"):
+        return verdict == "true"
     for each in _chain(error):
+        if said := [found for found in _attributes(each, "is_retryable") if isinstance(found, bool)]:
+            return said[0]
         if status := _status(each):
             return status in _TRANSIENT_STATUSES
-        if any(kind.__name__ in _TRANSIENT_CLASSES for kind in type(each).__mro__):
+        if any(kind in _TRANSIENT_CLASSES or kind in TRANSIENT_EVENTS for kind in _kinds(each)):
             return True
-        for body in _attributes(each, "body"):
-            event = body.get("error", body) if isinstance(body, Mapping) else None
-            if isinstance(event, Mapping) and any(event.get(name) in TRANSIENT_EVENTS for name in ("type", "code")):
-                return True
     return False
 
 
@@ -64,17 +73,44 @@ def is_rejection(error: BaseException) -> bool:
 
 
 def retry_after_s(error: BaseException) -> float:
-    """Return the pause that the response of an error asks for, or 0 if it has no valid `Retry-After`."""
+    """Return the pause that an error or its response asks for, or 0 if they name no valid one."""
     if isinstance(error, BaseExceptionGroup):  # The next attempt may ask all those providers again.
         return max(map(retry_after_s, error.exceptions))
-    for headers in (found for each in _chain(error) for found in _attributes(each, "headers")):
-        with suppress(AttributeError, KeyError, TypeError, ValueError, OverflowError):
-            named = {name.lower(): value for name, value in headers.items()}
-            exact_ms = named.get("retry-after-ms")
-            pause_s = float(exact_ms) / 1000 if exact_ms else _seconds(named["retry-after"])
-            if 0 <= pause_s < math.inf:
+    headers = _headers(error)
+    pauses: list[Callable[[], float]] = [
+        lambda: float(headers["retry-after-ms"]) / 1000,
+        lambda: _seconds(headers["retry-after"]),
+        *(partial(_asked_s, each) for each in _chain(error)),
+    ]
+    for pause in pauses:
+        with suppress(AttributeError, LookupError, TypeError, ValueError, OverflowError):
+            if 0 <= (pause_s := pause()) < math.inf:
                 return pause_s
     return 0.0
+
+
+def _asked_s(error: Any) -> float:
+    """Gemini names its pause in the body. Pydantic AI reads it from there, and Google's own SDK doesn't."""
+    if getattr(error, "retry_after", None) is not None:
+        return float(error.retry_after)
+    delays = [each["retryDelay"] for each in error.details["error"]["details"] if "retryDelay" in each]
+    return float(delays[0].removesuffix("s"))
+
+
+def _headers(error: BaseException) -> dict[str, str]:
+    """Return the headers of the response that has led to an error, with their names in lower case."""
+    found: dict[str, str] = {}
+    for headers in (headers for each in _chain(error) for headers in _attributes(each, "headers")):
+        with suppress(AttributeError, TypeError):
+            found = {name.lower(): value for name, value in headers.items()} | found
+    return found
+
+
+def _kinds(error: BaseException) -> list[str]:
+    """Return the names of an error's classes, and the type and the code that the provider has given it."""
+    events = [body.get("error", body) for body in _attributes(error, "body") if isinstance(body, Mapping)]
+    given = [str(event.get(name)) for event in events if isinstance(event, Mapping) for name in ("type", "code")]
+    return [*(kind.__name__ for kind in type(error).__mro__), *given]
 
 
 def _status(error: BaseException) -> int:

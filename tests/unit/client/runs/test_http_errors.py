@@ -117,3 +117,41 @@ def test_a_group_of_errors_asks_for_the_longest_pause():
     errors = [ConnectionError() for _ in range(3)]
     errors[0].headers, errors[1].headers = {"Retry-After": "2"}, {"Retry-After": "5"}
     assert retry_after_s(ExceptionGroup("all models have failed", errors)) == 5
+
+
+def error_of(kind="Error", **fields):
+    error = type(kind, (Exception,), {})()
+    vars(error).update(fields)
+    return error
+
+
+def caused(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+NO_CREDIT = {"status_code": 429, "body": {"type": "insufficient_quota"}}
+
+
+@pytest.mark.parametrize(
+    ("error", "wanted"),
+    [
+        (error_of(**NO_CREDIT), False),
+        (caused(error_of(is_retryable=True), error_of(**NO_CREDIT)), False),
+        (error_of("ModelQuotaExceededError", status_code=429), False),
+        (error_of(status_code=500, headers={"X-Should-Retry": "false"}), False),
+        (caused(error_of(status_code=409), error_of(headers={"x-should-retry": "true"})), True),
+        (error_of(is_retryable=True), True),
+        (error_of(is_retryable=False, status_code=500), False),
+        (error_of("ModelRequestTimeout"), True),
+    ],
+)
+def test_what_a_provider_or_framework_says_comes_before_the_status(error, wanted):
+    assert is_transient(error) is wanted
+
+
+@pytest.mark.parametrize(
+    "fields", [{"retry_after": 12.0}, {"details": {"error": {"details": [{"reason": ""}, {"retryDelay": "12s"}]}}}]
+)
+def test_a_pause_can_be_in_the_error_itself(fields):
+    assert retry_after_s(error_of(status_code=429, **fields)) == 12
