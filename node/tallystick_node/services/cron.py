@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, cast
 
 from tallystick.errors import Invalid
 
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -35,9 +36,13 @@ def next_time_unix_ms(cron: str, timezone: str, after_unix_ms: int) -> int:
         text = f"{timezone[:60]!r} is not a time zone; write one such as 'Europe/Berlin'"
         raise Invalid(text, metadata={"field": "timezone"}) from None
     try:
-        times = CronSim(_NICKNAMES.get(cron.strip().lower(), cron), datetime.fromtimestamp(after_unix_ms // 1000, zone))
+        fields = _NICKNAMES.get(cron.strip().lower(), cron).split()
+        # cronsim follows the changes of the clocks only with five fields, so the seconds are added afterwards.
+        seconds = sorted(CronSim(f"{fields.pop(0)} * * * * *", _EPOCH).seconds) if len(fields) == 6 else [0]
+        minutes = CronSim(" ".join(fields), datetime.fromtimestamp(after_unix_ms // 1000 - 60, zone))
+        times = (round(minute.timestamp() + cast("int", second)) * 1000 for minute in minutes for second in seconds)
         # In the hour that a change of the clocks repeats, the first time can be in the past.
-        return next(unix_ms for time in times if (unix_ms := round(time.timestamp() * 1000)) > after_unix_ms)
+        return next(unix_ms for unix_ms in times if unix_ms > after_unix_ms)
     except (CronSimError, StopIteration, ValueError, OverflowError) as error:
         why = str(error).lower() or "it has no further time"
         text = (
