@@ -10,7 +10,6 @@ import re
 import secrets
 import shlex
 import sys
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -33,9 +32,10 @@ from tallystick_node.access.rules import ANYONE, CLUSTER_RIGHTS, FORMAT, Grant, 
 from tallystick_node.access.tokens import NewToken, make_token
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
+from tallystick_node.cli.json_input import parse_typed
 from tallystick_node.cli.output import write_json
 from tallystick_node.config.text_files import decode_text
-from tallystick_node.core.json_values import canonical_json, parse_json
+from tallystick_node.core.json_values import canonical_json
 
 _FILE_BYTES: Final = 16 * limits.DOCUMENT_BYTES
 """Space for indentation and UTF-16."""
@@ -225,28 +225,15 @@ def _read_file(data: bytes, name: str) -> _RulesFile:
 def _parse_file(data: bytes) -> _RulesFile:
     if len(data) > _FILE_BYTES:
         raise Invalid(f"it has more than {_FILE_BYTES} bytes")
-    text = decode_text(data)
-    document = parse_json(text.encode(), "the file")
+    document = parse_typed(decode_text(data), "the file")
     if not isinstance(document, dict):
         raise Invalid("it must be a JSON object, as `tallystick access show` prints it")
-    _check_unique_members(text)
     revision = document.pop("revision", None)
     if not isinstance(revision, str | None):
         raise Invalid('`revision` must be in quotes, such as "1.20"')
     left_out = frozenset({"tokens", "blocked"} - document.keys())
     rules = parse_rules(canonical_json(document))
     return _RulesFile(rules, None if revision is None else Revision.parse(revision), left_out)
-
-
-def _check_unique_members(text: str) -> None:
-    """Raise ValueError if an object has a name twice: the second `blocked` would silently replace the first."""
-
-    def check(members: list[tuple[str, object]]) -> None:
-        for member, count in Counter(name for name, _ in members).items():
-            if count > 1:
-                raise ValueError(f"{member!r:.60} is in one object {count} times: merge them")
-
-    json.loads(text, object_pairs_hook=check)
 
 
 # Grants and blocked names.

@@ -229,7 +229,7 @@ async def test_an_old_file_does_not_silently_change_tokens_or_unblock(cluster):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('{"format": 1, "mode": "enforce", "blocked": ["eve"], "blocked": []}', "'blocked' is in one object 2 times"),
+        ('{"format": 1, "mode": "enforce", "blocked": ["eve"], "blocked": []}', "'blocked' is in one object twice"),
         ('{"format": 1, "mode": "enforce", "grant": []}', "did you mean `grants`"),
         ('{"revision": 1.20, "format": 1, "mode": "enforce"}', "in quotes"),
         ("[]", "JSON object"),

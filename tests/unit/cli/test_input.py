@@ -186,3 +186,9 @@ def test_stored_text_cannot_forge_a_line_of_an_error_or_a_log(capsys: pytest.Cap
         .format(logging.makeLogRecord({"name": "guard", "msg": "refused", "actor": "a\nb"}))
         .endswith("actor=a\\nb")
     )
+
+
+@pytest.mark.parametrize("read", [read_value, lambda text: read_json(text.encode(), "state.json")])
+def test_a_repeated_key_is_refused_and_named(read):
+    with pytest.raises(CliError, match="'limit'"):
+        read('{"plan": {"limit": 100, "name": "Ann", "limit": 5}}')
