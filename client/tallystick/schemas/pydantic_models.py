@@ -172,6 +172,8 @@ _ANNOTATIONS: Final = frozenset(
         "writeOnly",
     }
 )  # fmt: skip
+_DECIMAL_PATTERN: Final = "^(?!^[-+.]*$)"
+"""Pydantic 2.12 and 2.13 give a `Decimal` a pattern with this lookahead, which nodes refuse. Later ones give none."""
 _BY_NAME: Final = frozenset({"$defs", "definitions", "dependentSchemas", "patternProperties", "properties"})
 _LISTED: Final = frozenset({"allOf", "anyOf", "oneOf", "prefixItems"})
 _SINGLE: Final = frozenset(
@@ -188,6 +190,8 @@ def _validity(schema: JSON) -> JSON:
         return schema
     closed: dict[str, JSON] = {"additionalProperties": False} if "properties" in schema else {}
     kept = {keyword: _part(keyword, value) for keyword, value in schema.items() if keyword not in _ANNOTATIONS}
+    if str(kept.get("pattern")).startswith(_DECIMAL_PATTERN):
+        del kept["pattern"]
     return {**closed, **kept}
 
 

@@ -40,6 +40,10 @@ _EXPLAIN_COST: Final = 16 * 1024 * 1024
 """The same for values whose size, multiplied by the number of subschemas that apply to one place, is larger."""
 
 _REGEX_BYTES: Final = 1024 * 1024
+_UNFIT_PATTERN: Final = (
+    "nodes can't match this pattern. It must be a valid regular expression without lookaheads, lookbehinds or "
+    'backreferences, and its automaton must fit into 1 MiB. In place of (?!x), write "not": {"pattern": "x"}'
+)
 _MESSAGE_CHARS: Final = 300
 
 _ALTERNATIVES: Final = ("anyOf", "oneOf")
@@ -155,9 +159,8 @@ def compile_document(root: JsonObject) -> Draft202012Validator:
         return Draft202012Validator(root, validate_formats=False, offline=True, pattern_options=options)
     except ValidationError as error:
         path = _pointer(error.instance_path)
-        raise Invalid(
-            f"document at {path or '/'}: {_short(error.message)}", metadata={"field": "document", "path": path}
-        ) from error
+        problem = _UNFIT_PATTERN if getattr(error.kind, "format", "") == "regex" else _short(error.message)
+        raise Invalid(f"document at {path or '/'}: {problem}", metadata={"field": "document", "path": path}) from error
 
 
 def _first(explainer: Draft202012Validator, value: JsonValue) -> Problem:

@@ -202,3 +202,8 @@ def test_compiled_documents_do_not_gather(monkeypatch: pytest.MonkeyPatch) -> No
         assert checks.problem(document, document, number) is None
         assert checks.problem(document, document, -1) is not None
     assert len(checks._compiled) == 2
+
+
+def test_the_refusal_of_a_lookahead_names_it() -> None:
+    with pytest.raises(Invalid, match="lookahead"):
+        compile_document({"pattern": "^(?!admin$)[a-z]+$"})

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import enum
+from decimal import Decimal
 from typing import Annotated, Literal
 
 import jsonschema_rs
 import orjson
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, computed_field
+from pydantic import BaseModel, ConfigDict, Field, WithJsonSchema, computed_field
 
 from tallystick import Revision, Snapshot
 from tallystick._model.json import JSON, encode
@@ -169,3 +170,15 @@ def test_a_typed_snapshot_knows_where_it_is() -> None:
     snapshot = Snapshot(state={"goal": "g"}, seq=3, revision=Revision(1, 7))
     typed = TypedSnapshot(as_model(Plan, snapshot.state, 0), snapshot)
     assert (typed.state.goal, typed.seq, typed.revision) == ("g", 3, Revision(1, 7))
+
+
+def test_a_decimal_has_the_same_schema_with_each_pydantic() -> None:
+    as_in_2_12 = {"anyOf": [{"type": "number"}, {"type": "string", "pattern": r"^(?!^[-+.]*$)[+-]?0*\d*\.?\d*$"}]}
+
+    class Earlier(BaseModel):
+        amount: Annotated[Decimal, WithJsonSchema(as_in_2_12)]
+
+    class Present(BaseModel):
+        amount: Decimal
+
+    assert document_of(Earlier) == document_of(Present)
