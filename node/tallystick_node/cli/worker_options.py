@@ -49,4 +49,7 @@ def export_spans() -> Callable[[], object]:
     except ImportError as error:
         advice = f"To install it, {install_advice('otel')}."
         raise CliError("--tracing needs OpenTelemetry", ExitCode.REFUSED, advice) from error
+    except ValueError as error:
+        advice = "Change that variable, or set up a tracer provider in the module of your workflows."
+        raise CliError(str(error), ExitCode.USAGE, advice) from error
     return getattr(trace.get_tracer_provider(), "force_flush", lambda: None)

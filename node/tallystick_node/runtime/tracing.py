@@ -16,7 +16,7 @@ from opentelemetry import trace
 from tallystick import __version__
 from tallystick._rpc.tracing import NO_SPANS, PROPAGATOR, start_span
 from tallystick_node.api.calls import Context
-from tallystick_node.config.values import NodeConfig
+from tallystick_node.config.values import ConfigError, NodeConfig
 from tallystick_node.encoding.traces import with_trace_id
 from tallystick_node.host.span_export import start_export
 from tallystick_node.services.applier import Outcomes
@@ -36,7 +36,10 @@ def export_spans(config: NodeConfig, endpoint: str) -> Iterator[None]:
         "service.instance.id": config.node_id,
         "service.version": __version__,
     }
-    provider = start_export(names, endpoint.rstrip("/").removesuffix(_PATH) + _PATH)
+    try:
+        provider = start_export(names, endpoint.rstrip("/").removesuffix(_PATH) + _PATH)
+    except ValueError as error:
+        raise ConfigError("otlp_endpoint", f"{error}; change or remove that variable") from error
     for handler in logging.getLogger().handlers:
         handler.addFilter(add_trace_id)
     try:
