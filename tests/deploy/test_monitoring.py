@@ -13,6 +13,7 @@ import urllib.request
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import pytest
 import yaml
 
 from tallystick import Unavailable, connect
@@ -34,6 +35,25 @@ WITHIN_S = 60.0
 def test_the_rules_pass_their_unit_tests() -> None:
     subprocess.run(["promtool", "check", "rules", FOLDER / "rules.yml"], check=True)
     subprocess.run(["promtool", "test", "rules", FOLDER / "rules_test.yml"], check=True)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "wanted"),
+    [({"a": (1, 5), "b": (0, 9)}, 5), ({"b": (0, 9), "c": (0, 7)}, 9), ({"a": (1, None)}, 0)],
+    ids=["leader", "leader down", "no runs"],
+)
+def test_the_query_for_autoscaling_has_a_result_while_any_node_answers(tmp_path, nodes, wanted) -> None:
+    series = {f'tallystick_is_leader{{instance="{name}"}}': leads for name, (leads, _) in nodes.items()}
+    for name, (_, ready) in nodes.items():
+        for metric, value in () if ready is None else (("ready", ready - 1), ("running", 1)):
+            series[f'tallystick_{metric}_runs{{instance="{name}",namespace="shop",workflow="w"}}'] = value
+    query = PAGE.partition("### Scale workers")[2].split("```")[1].removeprefix("text")
+    test = {
+        "input_series": [{"series": name, "values": str(value)} for name, value in series.items()],
+        "promql_expr_test": [{"expr": query, "exp_samples": [{"labels": "{}", "value": wanted}]}],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"tests": [{"interval": "1m", **test}]}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
 def test_each_alert_is_tested_and_documented() -> None:
