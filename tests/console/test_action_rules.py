@@ -155,7 +155,7 @@ async def test_a_rollback_that_is_sent_again_happens_once(cluster, client):
     plan = functools.partial(plan_rollback, agent, 1)
     send = functools.partial(Change(plan).send, agent, await plan())
     await lose_answer(cluster, agent, "append_many", send)
-    await agent.save({"n": 3})  # so the same changes would fit again
+    await agent.save({"n": 3}, merge=False)  # so the same changes would fit again
     assert await send() == 4
     log = [each async for each in agent.log()]
     assert (len(log), log[3].cause, log[3].mutation.takes_back) == (5, "console:rollback to seq 1", SeqRange(2, 3))
@@ -235,14 +235,14 @@ async def test_a_pause_lasts_while_it_has_an_owner(cluster, client):
         pauses.release(agent, "other")
         await one.save({"n": 1})
         with pytest.raises(StaleOwner):
-            await agent.save({"n": 2})
+            await agent.save({"n": 2}, merge=False)
         pauses.release(agent, PERSON)
         again = await pauses.acquire(clients, agent, "one")  # while the first is being released
         assert again is not one
         with pytest.raises(Conflict):
             await client.agent("a").pause(wait_s=0).__aenter__()
         await pauses.close()
-        await agent.save({"n": 2})
+        await agent.save({"n": 2}, merge=False)
 
 
 @with_client

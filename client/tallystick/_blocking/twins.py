@@ -974,7 +974,7 @@ class SyncAgent:
             at_turn: Read the state at the end of the last completed turn. The tail then has the later mutations.
             tail: Also return the mutations after the newest checkpoint, up to this many. The maximum is 1,000.
             path: Return only the part of the state at this JSON Pointer. You can't pass such a part to `upcast`, and
-                `save(merge=True)` doesn't count it as read.
+                `save` doesn't count it as read.
             paths: Return several parts. `Snapshot.state` is then a dict of the parts by path, without missing parts.
             last: Of each part that is a list, return only this many items from its end.
 
@@ -1357,38 +1357,38 @@ class SyncAgent:
         self,
         state: JSONLike | ModelInstance,
         *,
-        merge: bool = False,
+        merge: bool = True,
         cause: str = "",
         expected_seq: int | None = None,
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended | None:
-        """Set the agent's state to this value or Pydantic model by appending its differences from the stored state.
+        """Store what you have changed in the agent's state, which you pass as a whole value or Pydantic model.
 
-        Only the differences are sent and stored. The state saved last is kept in memory, so only the first call reads
-        it from the cluster. Saving an unchanged state appends nothing. If the program read the state with
-        `rehydrate_as`, fields that its model does not know stay; `ops.delete` removes them.
+        The state is compared with the one that this object has last read or saved, and only the differences are sent.
+        What other writers or steps have changed meanwhile stays. If several tasks, threads or tools share the object,
+        each one's own read counts. If you read the state with `rehydrate_as`, fields that your model doesn't know stay
+        too, and `ops.delete` removes them.
 
         Example:
+            state = agent.get_state()
             state["messages"].append({"role": "user", "content": text})
             agent.save(state)
 
         Args:
-            merge: save only what changed since this object last read or saved the state. Changes of other writers stay,
-                but for those of the same values.
-            cause: why the state changed, for the record.
-            expected_seq: refuse unless the log ends here (0: unless it is empty). Without it and without `merge`,
-                changes of other writers are overwritten.
-            idempotency_key: if a save of this state with this key was applied, return its result and change nothing,
-                so that a repetition after `Undecided` does not overwrite what others have written since.
+            merge: Pass False to replace the whole state, whatever others have written.
+            cause: Why the state changed, for the record.
+            expected_seq: Replace the whole state, but only if the log ends here. Pass 0 to require an empty log.
+            idempotency_key: If a save of this state with this key was applied, return its result and change nothing.
 
         Returns:
-            The result of the append; None if the state was unchanged.
+            The result of the append, or None if you have changed nothing.
 
         Raises:
-            Conflict: the log ends elsewhere, or other writers kept appending meanwhile.
-            Invalid: the state is not JSON, or too large; or the difference is larger than an append may be (2 MB): use
-                `ops` or payloads for more.
+            Conflict: With the reason `MERGE_CONFLICT`, another write has changed the place in `metadata["path"]` too,
+                even if to the same value, or this object hasn't read the values that it would replace. Otherwise, the
+                log doesn't end at `expected_seq`, or other writers kept appending.
+            Invalid: The state is not JSON or is too large, or the difference is larger than an append may be (2 MB).
         """
         return self._portal.run(
             self._inner.save(
@@ -1432,7 +1432,7 @@ class SyncAgent:
             The result of the append, or None if you have changed nothing.
 
         Raises:
-            Conflict: The agent hasn't paused in time, or other clients kept writing.
+            Conflict: The agent hasn't paused in time, or another writer has changed the same place, as for `save`.
             Invalid: The state is not JSON, the difference is too large, or this object runs the agent in another task.
         """
         return self._portal.run(

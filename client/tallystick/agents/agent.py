@@ -6,13 +6,15 @@ and in the packages of the other features.
 
 from __future__ import annotations
 
+import asyncio
+import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Final, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, cast, overload
 
 from tallystick import ops
 from tallystick._model import convert
@@ -53,16 +55,17 @@ from tallystick._util.must_await import must_await
 from tallystick.agents import checkpoints, graph_threads, reads, removal, writes
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
 from tallystick.agents.reads import Parts, PartsRead, count
+from tallystick.agents.seen_states import SeenStates
 from tallystick.agents.timeline import Timeline, read_timeline
 from tallystick.erasure import Erasure
-from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, Reason, StaleOwner, TallystickError
+from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, Reason, StaleOwner, TallystickError, Undecided
 from tallystick.history.agent_like import Point
 from tallystick.history.apply_merge import ATTEMPTS
 from tallystick.history.branches import Branches
 from tallystick.history.diff import StateChange
 from tallystick.history.diff_operations import mutations
 from tallystick.history.history import History
-from tallystick.history.save_state import StateSaver
+from tallystick.history.save_state import Base, StateSaver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease, release_lease
 from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
 from tallystick.outbox.log_client import LogClient
@@ -80,6 +83,7 @@ from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.pitfalls import check_options, used_outbox_in_workflow
 from tallystick.runs.questions import Questions
 from tallystick.runs.races.first import first
+from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import CURRENT, record_use
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.runs.steps import StepChange, StepOperations, StepRequests, Steps
@@ -127,8 +131,6 @@ class Agent:
         self._consistency = consistency
         self._fence = WriteEpoch()
         self._writer = writes.Writer(calls, self._ref, self._name, self._branch, self._fence, actor)
-        self._seen_state = b"{}"
-        """The state that was last read at the end of the log, as JSON text."""
 
     def __repr__(self) -> str:
         return f"Agent({self.name!r}, namespace={self.namespace!r}, branch={self.branch!r})"
@@ -175,7 +177,7 @@ class Agent:
     @property
     def history(self) -> History:
         """The agent's history: differences, reverts, undo and redo."""
-        return History(self, self._branches, self._calls.key, partial(self._calls.redacted, self.name))
+        return History(self._aside(), self._branches, self._calls.key, partial(self._calls.redacted, self.name))
 
     # Reading the state and the log
 
@@ -222,7 +224,7 @@ class Agent:
             at_turn: Read the state at the end of the last completed turn. The tail then has the later mutations.
             tail: Also return the mutations after the newest checkpoint, up to this many. The maximum is 1,000.
             path: Return only the part of the state at this JSON Pointer. You can't pass such a part to `upcast`, and
-                `save(merge=True)` doesn't count it as read.
+                `save` doesn't count it as read.
             paths: Return several parts. `Snapshot.state` is then a dict of the parts by path, without missing parts.
             last: Of each part that is a list, return only this many items from its end.
 
@@ -245,7 +247,7 @@ class Agent:
         answer = await read.send(lambda node: node.state.Read, request)
         snapshot = reads.whole_snapshot(read, (self._name, self._branch), answer, is_at_end=at is None)
         if at is None:
-            self._seen_state = answer.state
+            self._seen.note(answer.state, snapshot.state)
         return snapshot
 
     def states(
@@ -329,13 +331,13 @@ class Agent:
                     consistency=consistency,
                     timeout_s=timeout_s,
                 )
-                return self._migrate_read(snapshot, is_at_end=not (checkpoint or seq is not None or time or at_turn))
+                return self.upcast(snapshot)
             except NotFound as error:
                 if not (missing_ok and at_head and error.reason is Reason.AGENT_NOT_FOUND):
                     raise
             empty = await reads.empty_snapshot(self._paged(consistency, timeout_s), self._ref)
             if empty is not None:
-                self._seen_state = b"{}"
+                self._seen.note(b"{}", empty.state)
                 return empty
 
     async def rehydrate_as[ModelT: Model](
@@ -377,8 +379,12 @@ class Agent:
         )
         self._calls.versions.saw_model((self.name, self.branch), model)
         if initial is not None and has_no_state(snapshot):
-            return TypedSnapshot(initial, snapshot)
-        return TypedSnapshot(as_model(model, snapshot.state, snapshot.given_version), snapshot)
+            state = initial
+        else:
+            state = as_model(model, snapshot.state, snapshot.given_version)
+        if seen := self._seen.find(snapshot.state):
+            seen.given = state
+        return TypedSnapshot(state, snapshot)
 
     def log(
         self,
@@ -585,58 +591,64 @@ class Agent:
         self,
         state: JSONLike | ModelInstance,
         *,
-        merge: bool = False,
+        merge: bool = True,
         cause: str = "",
         expected_seq: int | None = None,
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended | None:
-        """Set the agent's state to this value or Pydantic model by appending its differences from the stored state.
+        """Store what you have changed in the agent's state, which you pass as a whole value or Pydantic model.
 
-        Only the differences are sent and stored. The state saved last is kept in memory, so only the first call reads
-        it from the cluster. Saving an unchanged state appends nothing. If the program read the state with
-        `rehydrate_as`, fields that its model does not know stay; `ops.delete` removes them.
+        The state is compared with the one that this object has last read or saved, and only the differences are sent.
+        What other writers or steps have changed meanwhile stays. If several tasks, threads or tools share the object,
+        each one's own read counts. If you read the state with `rehydrate_as`, fields that your model doesn't know stay
+        too, and `ops.delete` removes them.
 
         Example:
+            state = await agent.get_state()
             state["messages"].append({"role": "user", "content": text})
             await agent.save(state)
 
         Args:
-            merge: save only what changed since this object last read or saved the state. Changes of other writers stay,
-                but for those of the same values.
-            cause: why the state changed, for the record.
-            expected_seq: refuse unless the log ends here (0: unless it is empty). Without it and without `merge`,
-                changes of other writers are overwritten.
-            idempotency_key: if a save of this state with this key was applied, return its result and change nothing,
-                so that a repetition after `Undecided` does not overwrite what others have written since.
+            merge: Pass False to replace the whole state, whatever others have written.
+            cause: Why the state changed, for the record.
+            expected_seq: Replace the whole state, but only if the log ends here. Pass 0 to require an empty log.
+            idempotency_key: If a save of this state with this key was applied, return its result and change nothing.
 
         Returns:
-            The result of the append; None if the state was unchanged.
+            The result of the append, or None if you have changed nothing.
 
         Raises:
-            Conflict: the log ends elsewhere, or other writers kept appending meanwhile.
-            Invalid: the state is not JSON, or too large; or the difference is larger than an append may be (2 MB): use
-                `ops` or payloads for more.
+            Conflict: With the reason `MERGE_CONFLICT`, another write has changed the place in `metadata["path"]` too,
+                even if to the same value, or this object hasn't read the values that it would replace. Otherwise, the
+                log doesn't end at `expected_seq`, or other writers kept appending.
+            Invalid: The state is not JSON or is too large, or the difference is larger than an append may be (2 MB).
         """
-        plain = as_state(state)
-        seen, saved = (
-            self._seen_state,
-            self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state),
-        )
+        plain, states = as_state(state), self._seen
+        saved = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
         try:
-            done = await self._saver.save(
-                saved,
-                merge_base=decode(seen) if merge else None,
-                cause=cause,
-                expected_seq=expected_seq,
-                key=key_text(idempotency_key),
-                timeout_s=timeout_s,
-            )
-        except BaseException:
-            self._seen_state = seen  # the saver has read the state, and the caller has not
+            async with states.saving:
+                seen = states.base_of(state)
+                base = Base(seen.text, seen.is_in_doubt) if seen else Base(None)
+                try:
+                    done = await self._saver.save(
+                        saved,
+                        base=base if merge and expected_seq is None else None,
+                        cause=cause,
+                        expected_seq=expected_seq,
+                        key=key_text(idempotency_key),
+                        timeout_s=timeout_s,
+                    )
+                except Undecided, asyncio.CancelledError:
+                    if seen:
+                        seen.is_in_doubt = True
+                    raise
+                states.note(saved, state)
+                return done
+        except Conflict as error:
+            if error.reason is Reason.MERGE_CONFLICT and (scope := CURRENT.get()):
+                await refuse(scope, error)
             raise
-        self._seen_state = saved
-        return done
 
     async def edit(
         self,
@@ -669,19 +681,15 @@ class Agent:
             The result of the append, or None if you have changed nothing.
 
         Raises:
-            Conflict: The agent hasn't paused in time, or other clients kept writing.
+            Conflict: The agent hasn't paused in time, or another writer has changed the same place, as for `save`.
             Invalid: The state is not JSON, the difference is too large, or this object runs the agent in another task.
         """
         if self._fence.gate is not None and CURRENT.get() is None:
             self._fence.check_free()  # the run reads with this object too, so the person's changes cannot be told
 
         async def save(editor: Agent) -> Appended | None:
-            editor._seen_state = self._seen_state
-            done = await editor.save(
-                state, merge=True, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
-            )
-            self._seen_state = editor._seen_state
-            return done
+            editor._seen = self._seen
+            return await editor.save(state, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s)
 
         if self.epoch != NO_LEASE:
             return await save(self)
@@ -768,7 +776,10 @@ class Agent:
         Raises:
             Invalid: an upcaster is missing.
         """
-        return self._calls.versions.upcast((self.name, self.branch), snapshot)
+        given = self._calls.versions.upcast((self.name, self.branch), snapshot)
+        if given is not snapshot and (seen := self._seen.find(snapshot.state)):
+            seen.text, seen.given = encode(given.state), given.state
+        return given
 
     async def check_versions(self, *snapshots: Snapshot, timeout_s: float | None = None) -> None:
         """Check that states of this agent can be compared and merged, although some may have an older schema version.
@@ -1997,7 +2008,12 @@ class Agent:
     @cached_property
     def _saver(self) -> StateSaver:
         keep = partial(self._calls.versions.keep_unknown_fields, (self.name, self.branch))
-        return StateSaver(self, keep, None if self._calls.guard is None else partial(self._calls.redacted, self.name))
+        redact = None if self._calls.guard is None else partial(self._calls.redacted, self.name)
+        return StateSaver(self._aside(), keep, redact)
+
+    @cached_property
+    def _seen(self) -> SeenStates:
+        return SeenStates()
 
     @cached_property
     def _branches(self) -> Branches:
@@ -2046,16 +2062,17 @@ class Agent:
             editor._fence.take(BorrowedEpoch(under.epoch))  # noqa: SLF001 - it is of this class
         return editor
 
-    def _migrate_read(self, snapshot: Snapshot, *, is_at_end: bool) -> Snapshot:
-        migrated = self.upcast(snapshot)
-        if is_at_end and migrated.given_version != snapshot.given_version:
-            self._seen_state = encode(migrated.state)
-        return migrated
+    def _aside(self) -> Self:
+        """Return a twin with the same lease, whose reads don't count as seen by the callers of this object."""
+        twin = copy.copy(self)
+        twin._seen = SeenStates()  # noqa: SLF001 - it is of this class
+        return twin
 
     def _forget_log(self) -> None:
         """Drop what this object knows of its log, which was deleted."""
         self._steps.forget()
         self._saver.forget()
+        self._seen = SeenStates()
 
     async def _append_after(
         self, seq: int, entry_hash: bytes, mutation: Mutation, key: str, timeout_s: float | None
@@ -2069,7 +2086,9 @@ class Agent:
                 await self._questions.withdraw(self.name, branch=branch)
 
     def _log_client(self) -> LogClient:
-        return LogClient(self, self._calls, self._ref, self._actor, lambda: self._fence.epoch, Agent._log_client)
+        return LogClient(
+            self._aside(), self._calls, self._ref, self._actor, lambda: self._fence.epoch, Agent._log_client
+        )
 
 
 def _reference(namespace: str, name: str, branch: str) -> tuple[common_pb2.AgentRef, str, str]:

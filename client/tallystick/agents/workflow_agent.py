@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, Final, cast
 
+from tallystick import ops
 from tallystick._model.conversion import encode_object, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, decode, encode, key_text, pointer
 from tallystick._model.log import Consistency, Mutation, Operation, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
-from tallystick.errors import Invalid, Reason, Refused
+from tallystick.errors import Conflict, Invalid, Reason, Refused
 from tallystick.history.diff import diff
 from tallystick.runs.agent_step import Effect
 from tallystick.runs.former_calls import Values
@@ -22,10 +23,11 @@ from tallystick.runs.identity import function_in
 from tallystick.runs.json_conversion import from_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import BEGUN
+from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
-from tallystick.workflows.overwrites import Overwrites, replaced_by, undoes_change
+from tallystick.workflows.overwrites import changed_by, replaced_by
 from tallystick.workflows.saves import SAVE
 from tallystick.workflows.store import WorkflowStore
 
@@ -64,15 +66,18 @@ class WorkflowAgent(Agent):
         identity = repr([*points.values(), options.get("path") or "", options.get("paths")])
         seq = cast("int", await scope.run.record(scope, "agent.read", identity, first_read))
         execution.has_read(seq)
-        is_whole = all(options.get(name) in (None, "", False) for name in (*points, "path", "paths", "last"))
+        is_at_end = all(point is None or point is False for point in points.values())
+        is_whole = is_at_end and all(options.get(name) in (None, "") for name in ("path", "paths", "last"))
         if snapshot is None:  # Only the seq is stored.
             execution.saves.replayed_reads.add(seq)
             with execution.suspension.calling(scope), scope.order.looking():  # Later results wait.
                 snapshot = await super().read(**{**options, **dict.fromkeys(points), "at_turn": False, "seq": seq})
-            if is_whole:
-                self._seen_state = encode(snapshot.state)
-        if is_whole and not scope.inside:
-            execution.saves.seen = self._seen_state
+                if execution.retries and is_at_end:
+                    await execution.overwrites.replays_read(seq, self._other(self.name))
+        elif is_at_end:
+            execution.overwrites.reads_anew()
+        if is_whole:  # The read itself was made outside the run, or by its seq.
+            self._seen.note(encode(snapshot.state), snapshot.state)
         return snapshot
 
     def upcast(self, snapshot: Snapshot) -> Snapshot:
@@ -82,55 +87,25 @@ class WorkflowAgent(Agent):
         return given
 
     async def save(self, state: Any, **options: Any) -> Any:
-        found = _outside_steps(self)
-        execution = found[0] if found and not found[1].inside else None
-        with self._watching_save(execution) if execution and not options.get("merge") else nullcontext():
-            saved = await _recorded(Agent.save)(self, state, **options)
-        plain = as_state(state)  # A later execution skips the write, and its next merge still needs this base.
-        self._seen_state = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
-        if execution:
-            execution.saves.seen = self._seen_state
+        if _outside_steps(self) is None:
+            return await super().save(state, **options)
+        writer = self._aside()  # The write is made outside the run, where its reader isn't known.
+        writer._saver, writer._seen.newest = self._saver, self._seen.base_of(state)  # noqa: SLF001
+        saved = await _recorded(Agent.save)(writer, state, **options)
+        plain = as_state(state)  # A later execution skips the write, and its next save still needs this base.
+        self._seen.note(self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state), state)
         return saved
 
-    @contextmanager
-    def _watching_save(self, execution: Execution) -> Iterator[None]:
-        """Warn if the save in the block undoes a change that the workflow's code hasn't read."""
-        seen, is_stale = execution.saves.seen, execution.retries and execution.saves.replayed_reads
-
-        def check(stored: JSON, saved: JSON) -> None:
-            if undoes_change(decode(cast("bytes", seen)), stored, saved):
-                execution.run.warn(
-                    "this run has saved a state that it had read before a step, a tool or another writer changed it, "
-                    "so that change is gone. Unless you want that, pass merge=True, or read the state again first"
-                )
-
-        # `Overwrites` checks a retry, and a cleanup may restore an earlier state on purpose.
-        is_checked = seen is not None and not is_stale and cast("Scope", CURRENT.get()).caller().handling is None
-        self._saver.on_change = check if is_checked else None
-        try:
-            yield
-        finally:
-            self._saver.on_change = None
-
-    def _replaced_by(self, write: object, args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, object]:
-        """Return the values that a write sets, by their paths."""
-        if write is Agent.save and options.get("merge"):
-            return {each.path: each.after for each in diff(decode(self._seen_state), to_json(as_state(args[0])))}
-        if write is Agent.save:
-            return {"": to_json(as_state(args[0]))}
-        if write is Agent.update and isinstance(members := to_json(args[0] if args else options.get("members")), dict):
-            return {pointer(key): value for key, value in members.items()}
+    def _operations_of(self, write: object, args: Sequence[Any], options: Mapping[str, Any]) -> list[Operation]:
+        """Return operations with the kinds and paths of those that a write makes."""
+        if write is Agent.save and (seen := self._seen.newest):
+            return [ops.delete(each.path) for each in diff(decode(seen.text), to_json(as_state(args[0]))) if each.path]
+        if write is Agent.update and isinstance(members := args[0] if args else options.get("members"), Mapping):
+            return [ops.delete(pointer(key)) for key in members]
         if write is Agent.append_many:
             mutations = args[0] if args else options.get("mutations", ())
-            return replaced_by(op for each in mutations if isinstance(each, Mutation) for op in each.operations)
-        return replaced_by(each for each in args if isinstance(each, Operation))
-
-    async def _check_overwrite(self, overwrites: Overwrites, replaced: Mapping[str, object]) -> None:
-        seen = self._seen_state
-        try:
-            await overwrites.check(replaced, seen, super().read)
-        finally:
-            self._seen_state = seen  # The code hasn't got what the check has read.
+            return [op for each in mutations if isinstance(each, Mutation) for op in each.operations]
+        return [each for each in args if isinstance(each, Operation)]
 
     async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
         if (found := _outside_steps(self)) is None or found[1].inside:
@@ -194,20 +169,21 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
         if label == SAVE and found[1].inside:  # `Saves` must not count it, since a replay skips a finished tool.
             label = "tool.save"
         matched = found[0].saves.next_digest() if label == SAVE else ""
-        overwrites, is_stale = found[0].overwrites, found[0].retries and found[0].saves.replayed_reads
-        replaced = self._replaced_by(write, args, options) if is_stale else {}
         parallel, tool = found[0].parallel_writes, found[1] if found[1].inside else None
-        set_by_tool = [*self._replaced_by(write, args, options)] if tool else []
+        made = self._operations_of(write, args, options) if tool or found[0].retries else []
 
         async def once(key: str) -> JSON:
-            if tool:
-                parallel.check(tool, set_by_tool)
-            if replaced:
-                await self._check_overwrite(overwrites, replaced)
-                replaced.clear()
+            if write is not Agent.save:  # That compares the states itself.
+                if made:
+                    await found[0].overwrites.check([*replaced_by(made)], self._other(self.name))
+                if tool:
+                    parallel.check(tool, replaced_by(made))
+            elif matched and self._seen.newest:
+                self._seen.newest.is_in_doubt = True
             keyed = {**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
             try:
-                return to_json(await write(self, *args, **keyed))
+                with parallel.writing(tool, changed_by(made)) if tool else nullcontext():
+                    return to_json(await write(self, *args, **keyed))
             except Refused as error:
                 if matched and error.reason is Reason.KEY_REUSED:
                     return None  # The interrupted save was applied, with the state as it was upcast then.
@@ -215,12 +191,14 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
 
         given = [args, {name: value for name, value in options.items() if name != "timeout_s"}]
         values = Values(given, identity := to_json(given), is_sent=False)
-        paths = [*set_by_tool, *(each.path for each in args if isinstance(each, Operation))]
-        with parallel.writing(tool, paths) if tool else nullcontext():
+        try:
             result = await found[0].run.record(
                 found[1], label, identity, once, target=self.name, digest=matched, values=values
             )
-        overwrites.replayed.update(replaced)
+        except Conflict as error:
+            if error.reason is Reason.MERGE_CONFLICT:
+                await refuse(found[1], error)
+            raise
         return from_json(_result_type(write), result)
 
     return recorded

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from difflib import SequenceMatcher
-from typing import Final, Literal, TypeAlias, TypeGuard
+from typing import Final, Literal, TypeAlias, TypeGuard, cast
 
 from tallystick._model.json import JSON, PAYLOAD, pointer
 from tallystick.history.diff import canonical, same
@@ -89,13 +89,19 @@ def merge(base: JSON, ours: JSON, theirs: JSON, *, resolve: MergeResolver | None
     return Merged(value, tuple(merger.conflicts))
 
 
+def merge_apart(base: JSON, ours: JSON, theirs: JSON) -> Merged:
+    """Merge, but report equal changes as conflicts too: two writers who each take 30 from 100 both arrive at 70."""
+    merger = _Merger(None, takes_equal=False)
+    return Merged(cast("JSON", merger.value("", base, ours, theirs)), tuple(merger.conflicts))
+
+
 class _Merger:
-    def __init__(self, resolve: MergeResolver | None) -> None:
-        self._resolve = resolve
+    def __init__(self, resolve: MergeResolver | None, *, takes_equal: bool = True) -> None:
+        self._resolve, self._takes_equal = resolve, takes_equal
         self.conflicts: list[MergeConflict] = []
 
     def value(self, path: str, base: Side, ours: Side, theirs: Side) -> Side:
-        if _same(base, theirs) or _same(ours, theirs):
+        if _same(base, theirs) or (self._takes_equal and _same(ours, theirs)):
             return ours
         if _same(base, ours):
             return theirs
@@ -121,7 +127,7 @@ class _Merger:
         return merged
 
     def _piece(self, path: str, at: int, base: list[JSON], ours: list[JSON], theirs: list[JSON]) -> list[JSON]:
-        if _same(base, theirs) or _same(ours, theirs):
+        if _same(base, theirs) or (self._takes_equal and _same(ours, theirs)):
             return ours
         if _same(base, ours):
             return theirs

@@ -1,10 +1,8 @@
-"""`agent.save`: set an agent's state by appending the differences.
+"""`agent.save`: append what the caller has changed since it read the state.
 
-- The differences are computed from a known state, and refused if the log has moved since. Then they are computed again,
-  so the state is the wanted one when the append is committed, whatever was written meanwhile.
+- The changes are merged with a known state, and the append is refused if the log has moved since. Then they are merged
+  again, so a change of another writer either stays or is reported.
 - The state saved last is kept in memory, so the next save reads nothing.
-- A save that is repeated after a lost answer finds no differences, unless others have written since. An idempotency key
-  keeps it from overwriting their changes then.
 """
 
 from __future__ import annotations
@@ -20,18 +18,31 @@ from tallystick._model.log import Appended, Consistency, Operation
 from tallystick.errors import Conflict, NotFound, Reason, Refused
 from tallystick.history.agent_like import AgentLike
 from tallystick.history.apply_merge import ATTEMPTS
-from tallystick.history.diff import diff, digest
+from tallystick.history.diff import diff, digest, same
 from tallystick.history.diff_operations import cost_bytes, mutations, operations
 from tallystick.history.earlier_attempt import KeyedWrite
-from tallystick.history.merge import merge
+from tallystick.history.merge import merge, merge_apart
 
 
 @dataclass(frozen=True, slots=True)
 class _StateAtSeq:
-    """The state at a seq."""
+    """The state at a seq. `text` is what the caller has saved, if that is all of this state."""
 
     seq: int
     state: JSON
+    text: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """The state that the caller has changed, as JSON text, or None if it has read none.
+
+    Attributes:
+        is_in_doubt: an earlier attempt may have stored the caller's changes.
+    """
+
+    text: bytes | None
+    is_in_doubt: bool = False
 
 
 class StateSaver:
@@ -41,9 +52,6 @@ class StateSaver:
         keep: returns the state to save, given the stored and the wanted one. It keeps fields that the program does not
             know.
         redact: returns JSON text without secrets; None if the client does not redact.
-
-    Attributes:
-        on_change: gets the states before and after each save that has changed something.
     """
 
     def __init__(
@@ -53,7 +61,6 @@ class StateSaver:
         self._keep = keep
         self._redact = redact
         self._known: _StateAtSeq | None = None
-        self.on_change: Callable[[JSON, JSON], None] | None = None
 
     def forget(self) -> None:
         """Discard the state in memory, for example after the agent was deleted."""
@@ -63,19 +70,19 @@ class StateSaver:
         self,
         text: bytes,
         *,
-        merge_base: JSON = None,
+        base: Base | None,
         cause: str,
         expected_seq: int | None,
         key: str | None = None,
         timeout_s: float | None,
     ) -> Appended | None:
-        """Save a state, given as JSON text, or only its differences from `merge_base`; see `Agent.save`."""
+        """Save how a state in JSON text differs from `base`, or without `base` all of it. See `Agent.save`."""
         if not key:
-            return await self._save(text, merge_base, cause, expected_seq, None, timeout_s)
+            return await self._save(text, base, cause, expected_seq, None, timeout_s)
         check_text(idempotency_key=key)
         write = KeyedWrite.of(key, "save", hashlib.sha256(text).hexdigest())
         try:
-            done = await self._save(text, merge_base, cause, expected_seq, write, timeout_s)
+            done = await self._save(text, base, cause, expected_seq, write, timeout_s)
         except Refused as error:
             if (done := await write.find(self._agent, timeout_s, error)) is None:
                 raise
@@ -84,7 +91,7 @@ class StateSaver:
     async def _save(
         self,
         text: bytes,
-        merge_base: JSON,
+        base: Base | None,
         cause: str,
         expected_seq: int | None,
         write: KeyedWrite | None,
@@ -97,22 +104,32 @@ class StateSaver:
         for _ in range(ATTEMPTS):
             if expected_seq not in (None, known.seq):
                 raise Conflict(f"the log ends at {known.seq}", metadata={"head_seq": str(known.seq)})
-            if merge_base is None:
-                goal = self._keep(known.state, wanted)
-            else:
-                goal = merge(merge_base, self._keep(merge_base, wanted), known.state, resolve="ours").value
-            goal, made = self._change(known.state, goal, len(text))
+            merged, clash = self._merged(base, wanted, known)
+            goal, made = (known.state, []) if clash else self._change(known.state, merged, len(text))
+            own = text if not clash and (merged is wanted or same(merged, wanted)) else None
             done = await self._append(made, known.seq, cause, write, timeout_s) if made else None
             if done is not None:
-                self._known = _StateAtSeq(done.seq, goal)
-                if self.on_change:
-                    self.on_change(known.state, goal)
+                self._known = _StateAtSeq(done.seq, goal, own)
                 return done
             before, known = known, await self._now(known, timeout_s)
             if not made and known is before:
-                self._known = known
+                self._known = _StateAtSeq(known.seq, known.state, own)
+                if clash:
+                    raise clash
                 return None
         raise Conflict(f"other clients wrote to the log during each of {ATTEMPTS} attempts; retry, or use a lease")
+
+    def _merged(self, base: Base | None, wanted: JSON, known: _StateAtSeq) -> tuple[JSON, Conflict | None]:
+        """Return the stored state with the caller's changes, and the refusal if that would undo another's."""
+        if base is None or (base.text is not None and base.text is known.text):
+            return self._keep(known.state, wanted), None
+        if base.text is None:
+            goal = self._keep(known.state, wanted)
+            merged = merge({}, goal, known.state)
+            return goal, _unread() if merged.conflicts or not same(merged.value, goal) else None
+        before = decode(base.text)
+        merged = (merge if base.is_in_doubt else merge_apart)(before, self._keep(before, wanted), known.state)
+        return merged.value, changed_meanwhile(merged.conflicts[0].path) if merged.conflicts else None
 
     def _change(self, stored: JSON, goal: JSON, size_bytes: int) -> tuple[JSON, list[Operation]]:
         """Return the state that will be stored, and the operations for it."""
@@ -146,7 +163,7 @@ class StateSaver:
             with contextlib.suppress(NotFound):  # deleted meanwhile: starts again from an empty state
                 kept = await self._agent.state_digest(consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
                 if kept.digest == digest(known.state):
-                    return known if kept.seq == known.seq else _StateAtSeq(kept.seq, known.state)
+                    return known if kept.seq == known.seq else _StateAtSeq(kept.seq, known.state, known.text)
         head = await self._head(timeout_s)
         # A state that was upcast never has the stored digest.
         return known if head.seq == known.seq and digest(head.state) == digest(known.state) else head
@@ -154,6 +171,25 @@ class StateSaver:
     async def _head(self, timeout_s: float | None) -> _StateAtSeq:
         head = await self._agent.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
         return _StateAtSeq(head.seq, head.state)
+
+
+def changed_meanwhile(path: str) -> Conflict:
+    """Return the refusal of a write to a place that has changed since its writer read the state."""
+    return Conflict(
+        "another write has changed the same place of the state since it was read, so nothing was written",
+        reason=Reason.MERGE_CONFLICT,
+        metadata={"path": path[:200]},
+        advice="Read the state again and repeat your change, or write with `ops.increment` or `ops.append`.",
+    )
+
+
+def _unread() -> Conflict:
+    return Conflict(
+        "this save would replace a state that its `Agent` object hasn't read, so nothing was written",
+        reason=Reason.MERGE_CONFLICT,
+        metadata={"path": ""},
+        advice="Read and save with the same object. To replace the whole state, pass `merge=False` to `save`.",
+    )
 
 
 def _operations_between(before: JSON, wanted: JSON, wanted_bytes: int) -> list[Operation]:

@@ -408,7 +408,7 @@ class AgentLog:
 
     async def state(self) -> JSON:
         """Return the agent's state, in the schema version of the program."""
-        return await self._steps.kept_state.get(lambda: self.agent.rehydrate(tail=0))
+        return await self._steps.kept_state.get(lambda: self.agent._aside().rehydrate(tail=0))  # noqa: SLF001
 
     async def find(self, name: str) -> StoredStep | None:
         """Return a step that was begun before; None if there is none, or if its effect surely did not happen.

@@ -190,8 +190,8 @@ class Execution:
         self._ended_s = 0.0
         self.tool_children: Final = ToolChildren(self.store, self._replay.notes)
         self.saves: Final = Saves(self._replay)
-        self.overwrites: Final = Overwrites(stored.agent, self._replay.notes)
-        self.parallel_writes: Final = ParallelWrites(self._replay.notes)
+        self.overwrites: Final = Overwrites(self._replay.stored)
+        self.parallel_writes: Final = ParallelWrites()
         self.context_reads: Final = ContextReads()
 
     # For the worker

@@ -1,21 +1,22 @@
-"""Notice when a run overwrites what it hasn't read. A retry still gets the states that it read before it failed."""
+"""Refuse that a run overwrites what it hasn't read. A retry still gets the states that it read before it failed."""
 
 from __future__ import annotations
 
 import itertools
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 from tallystick._model.json import JSON, decode, encode, pointer, split_pointer
-from tallystick._model.log import Operation, OperationKind, Snapshot
-from tallystick._rpc.selection import MISSING, value_at
-from tallystick.history.diff import diff
-from tallystick.runs.notes import Notes
+from tallystick._model.log import Operation, OperationKind
+from tallystick.errors import Refused
+from tallystick.history.agent_like import AgentLike
+from tallystick.history.save_state import changed_meanwhile
+from tallystick.runs.history import RunHistory
 from tallystick.runs.scope import Scope
 
 _KEPT_READS: Final = 32
@@ -24,72 +25,72 @@ _KEPT_WRITES: Final = 100
 """A tool's write is compared with this many of the latest writes of tools."""
 
 
-def replaced_by(operations: Iterable[Operation]) -> dict[str, object]:
-    """Return the values that operations set, by their paths. A deleted value is `MISSING`."""
-    values: dict[str, object] = {}
+def replaced_by(operations: Iterable[Operation]) -> Iterator[str]:
+    """Yield the paths whose values these operations replace or delete."""
     for each in operations:
-        if each.kind in (OperationKind.SET, OperationKind.REPLACE):
-            values[each.path] = each.value
-        elif each.kind is OperationKind.DELETE:
-            values[each.path] = MISSING
+        if each.kind in (OperationKind.SET, OperationKind.REPLACE, OperationKind.DELETE):
+            yield each.path
         elif each.kind is OperationKind.MERGE:
-            values.update(_patched(each.path, each.value))
-    return values
+            yield from _patched(each.path, each.value)
 
 
-def _patched(path: str, patch: JSON) -> Iterator[tuple[str, object]]:
+def changed_by(operations: Iterable[Operation]) -> Iterator[str]:
+    """Yield the paths that these operations change in any way."""
+    for each in operations:
+        yield from replaced_by([each]) if each.kind is OperationKind.MERGE else [each.path]
+
+
+def _patched(path: str, patch: JSON) -> Iterator[str]:
     if isinstance(patch, dict):
         for key, value in patch.items():
             yield from _patched(path + pointer(key), value)
     else:
-        yield path, MISSING if patch is None else patch
+        yield path
 
 
 class Overwrites:
-    """Checks the writes of one execution of a retried run, until its code has read or saved a newer state.
+    """Checks the writes of one execution of a retried run, until its code has read a newer state."""
 
-    Attributes:
-        replayed: by their paths, the values that earlier executions have set.
-    """
+    def __init__(self, stored: RunHistory) -> None:
+        self._stored = stored
+        self._read_seq: int | None = None
+        self._head_seq = 0
+        self._missed: set[str] | None = None
 
-    def __init__(self, agent: str, notes: Notes) -> None:
-        self.replayed: dict[str, object] = {}
-        self._agent, self._notes = agent, notes
-        self._seen_json, self._has_warned = b"", False
-        self._seen: JSON = None
-        self._newest: Snapshot | None = None
+    async def replays_read(self, seq: int, agent: AgentLike) -> None:
+        """Record that the code gets an old state again. It has made no new call yet."""
+        self._read_seq = seq
+        self._head_seq = self._head_seq or (await agent.state_digest()).seq
 
-    async def check(self, values: Mapping[str, object], seen: bytes, read: Callable[[], Awaitable[Snapshot]]) -> None:
-        """Warn if a new write replaces a value that the run has neither read nor set. The state is read only once."""
-        if self._newest is None:
-            self._seen_json, self._seen, self._newest = seen, decode(seen), await read()
-        if self._has_warned or seen != self._seen_json:
+    def reads_anew(self) -> None:
+        """Record that the code has got the newest state."""
+        self._read_seq = None
+
+    async def check(self, replaced: Collection[str], agent: AgentLike) -> None:
+        """Raise `Conflict` before a new write replaces a value that others have changed since the run has read it."""
+        if self._read_seq is None or not replaced:
             return
-        for path, value in values.items():
-            tokens = split_pointer(path)
-            known = MISSING, value, self.replayed.get(path, MISSING), value_at(self._seen, tokens)
-            if value_at(self._newest.state, tokens) not in known:
-                self._has_warned = True
-                self._notes.warn(
-                    f"a retried run of agent {self._agent} has overwritten changes that it hadn't read. To see them, "
-                    f"use `agent.read(seq={self._newest.seq})`. Write with `ops.append` or `ops.increment`, or read "
-                    "the state right before you write"
-                )
-                await self._notes.write()
-                return
+        if self._missed is None:
+            own, missed = self._own_seqs(), set[str]()
+            async for each in agent.log(after_seq=self._read_seq, limit=max(0, self._head_seq - self._read_seq)):
+                if each.operations and not any(each.seq in seqs for seqs in own):
+                    missed.update(changed_by(each.operations))
+            self._missed = missed
+        _check_apart(self._missed, replaced)
 
-
-def undoes_change(seen: JSON, stored: JSON, saved: JSON) -> bool:
-    """Return whether a save has put back a value as the code had seen it, although it had changed since."""
-    places = (split_pointer(each.path) for each in diff(seen, stored))
-    return any(value_at(saved, each) == value_at(seen, each) != value_at(stored, each) for each in places)
+    def _own_seqs(self) -> list[range]:
+        """Return the part of the log that each earlier execution has written under its lease."""
+        by_epoch: dict[int, list[int]] = {}
+        for step in (each.step for each in self._stored.by_name.values() if each.step):
+            by_epoch.setdefault(step.epoch, []).extend(filter(None, (step.begun_seq, step.ended_seq)))
+        return [range(min(seqs), max(seqs) + 1) for seqs in by_epoch.values() if seqs]
 
 
 class ParallelWrites:
     """Notices that a tool replaces a value which another tool of the run has changed since the first one read it."""
 
-    def __init__(self, notes: Notes) -> None:
-        self._notes, self._clock = notes, itertools.count(1)
+    def __init__(self) -> None:
+        self._clock = itertools.count(1)
         self._read_at: WeakKeyDictionary[Scope, int] = WeakKeyDictionary()
         self._writes: deque[_Write] = deque(maxlen=_KEPT_WRITES)
 
@@ -103,20 +104,23 @@ class ParallelWrites:
         self._writes.append(write := _Write(tool.id, [*paths]))
         try:
             yield
+        except Refused:
+            write.paths.clear()
+            raise
         finally:
             write.ended_at = next(self._clock)
 
     def check(self, tool: Scope, replaced: Iterable[str]) -> None:
-        """Warn before a new write replaces such a value."""
+        """Raise `Conflict` before a new write replaces such a value."""
         read_at = self._read_at.get(tool, math.inf)
         others = [each for each in self._writes if each.ended_at > read_at and each.tool != tool.id]
-        missed, own = {path for each in others for path in each.paths}, {*replaced}
-        if missed & _with_parents(own) or own & _with_parents(missed):
-            self._notes.warn(
-                "a tool has read the agent's state, and has then replaced a value that a parallel tool had changed "
-                "meanwhile, so that change may be lost. Write with `ops.append` or `ops.increment`, or in a step with "
-                "a `state` parameter"
-            )
+        _check_apart({path for each in others for path in each.paths}, replaced)
+
+
+def _check_apart(missed: set[str], replaced: Iterable[str]) -> None:
+    own = {*replaced}
+    if both := missed & _with_parents(own) or own & _with_parents(missed):
+        raise changed_meanwhile(min(both))
 
 
 def _with_parents(paths: Iterable[str]) -> set[str]:

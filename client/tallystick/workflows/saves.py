@@ -21,12 +21,10 @@ class Saves:
 
     Attributes:
         replayed_reads: the seqs of the reads that an earlier execution has made too.
-        seen: the whole state as the workflow's own code has last read or saved it, or None.
     """
 
     def __init__(self, replay: Replay) -> None:
         self.replayed_reads: Final[set[int]] = set()
-        self.seen: bytes | None = None
         self._notes, self._stored = replay.notes, replay.stored
         self._count = 0
 

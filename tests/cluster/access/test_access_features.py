@@ -97,7 +97,7 @@ async def test_logs_branches_and_history(ann, rules):
     assert (start.state, start.seq) == ({}, 0)
     await agent.append(ops.set("/n", 1), checkpoint="first")
     async with agent.turn():
-        await agent.save({"n": 2})
+        await agent.save({"n": 2}, merge=False)
     async with agent.stream() as stream:
         await (await stream.append(ops.set("/n", 3)))
     trial = await agent.fork("trial")

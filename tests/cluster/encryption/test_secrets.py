@@ -73,7 +73,7 @@ async def test_a_client_that_does_not_ask_stores_all_and_save_removes_it(connect
         assert await plain.agent("a").get_state() == state
         assert files_with(value, folder)
         await client.secrets.resolve(KEY)
-        await client.agent("a").save(state)
+        await client.agent("a").save(state, merge=False)
         assert await plain.agent("a").get_state() == {**state, "key": KEY, "ids": {MARK: 1}}
 
 

@@ -174,7 +174,7 @@ def test_bytes_are_saved_merged_and_undone():
         await agent.save({"a": b"one", "b": b"one"})
         assert await client.agent("a").save({"a": b"one", "b": b"one"}) is None
         branch = await agent.fork("trial")
-        await branch.save({"a": NOISE, "b": b"one"})
+        await branch.save({"a": NOISE, "b": b"one"}, merge=False)
         await agent.save({"a": b"one", "b": "one"})
         await agent.history.merge("trial")
         assert await agent.get_state() == {"a": NOISE, "b": "one"}

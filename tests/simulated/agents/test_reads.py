@@ -63,7 +63,7 @@ def test_a_part_does_not_count_as_the_state_last_read():
         await agent.read(path="/theirs")
         await agent.read(paths=[""], tail=1)
         await listed(agent.states(at=[2]))
-        await agent.save({"mine": 2}, merge=True)
+        await agent.save({"mine": 2})
         assert (await agent.read()).state == {"mine": 2, "theirs": 1}
 
     run(scenario)

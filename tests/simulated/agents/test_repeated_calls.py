@@ -23,7 +23,7 @@ CALLS: dict[str, Call] = {
     "revert": lambda client, name, key: client.agent(name).history.revert(1, resolve="theirs", idempotency_key=key),
     "merge": lambda client, name, key: client.agent(name).history.merge("side", idempotency_key=key),
     "roll_back": lambda client, name, key: client.team(name).roll_back(name, idempotency_key=key),
-    "save": lambda client, name, key: client.agent(name).save({"a": 7}, idempotency_key=key or name),
+    "save": lambda client, name, key: client.agent(name).save({"a": 7}, merge=False, idempotency_key=key or name),
 }
 
 

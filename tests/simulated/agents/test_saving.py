@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ from tallystick.testing import SimCluster
 from tallystick_node.cli.agent.edit import _edit
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError
+from tests.simulated.agents.test_repeated_calls import lost_answer
 from tests.simulated.harness.cli import Simulated
 
 simulated: list[SimCluster] = []
@@ -82,7 +84,7 @@ def test_only_the_first_save_reads_the_state() -> None:
         await client.agent("a").append(ops.set("/m", 1))
         await agent.save({"n": 4})
         assert reads == [5]
-        assert (await agent.read()).state == {"n": 4}
+        assert (await agent.read()).state == {"n": 4, "m": 1}
 
     run(scenario)
 
@@ -90,14 +92,14 @@ def test_only_the_first_save_reads_the_state() -> None:
 def count_reads(agent: Agent) -> list[int]:
     """Seqs of the states that this object reads from now on."""
     reads: list[int] = []
-    read = agent.rehydrate
+    read = agent._saver._agent.rehydrate
 
     async def counted(**options: object) -> object:
         snapshot = await read(**options)  # type: ignore[arg-type]
         reads.append(snapshot.seq)
         return snapshot
 
-    agent.rehydrate = counted  # type: ignore[method-assign, assignment]
+    agent._saver._agent.rehydrate = counted  # type: ignore[method-assign, assignment]
     return reads
 
 
@@ -105,7 +107,7 @@ def test_nothing_to_do_is_known_and_not_believed() -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         await agent.save({"n": 1})
         await client.agent("a").append(ops.set("/n", 2))
-        assert await agent.save({"n": 1}) is not None
+        assert await agent.save({"n": 1}, merge=False) is not None
         assert (await agent.read()).state == {"n": 1}
         await client.agent("a").record("note")
         assert await agent.save({"n": 1}) is None
@@ -160,7 +162,7 @@ def test_after_a_refusal_and_after_a_deletion_it_is_begun_anew() -> None:
             await agent.save({"n": "x" * 3_000_000})
         await agent.save({"n": 2})
         await client.agent("a").delete()
-        await agent.save({"n": 3})
+        await agent.save({"n": 3}, merge=False)
         assert (await agent.read()).state == {"n": 3}
         await agent.delete()
         await agent.save({"n": 4})
@@ -173,37 +175,91 @@ def test_a_branch_is_saved_from_where_it_began() -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         await agent.save({"n": 1, "big": "x" * 100})
         branch = await agent.fork("b")
-        await branch.save({"n": 2, "big": "x" * 100})
+        await branch.save(await branch.get_state() | {"n": 2})
         assert (await appended(branch))[-1] == [("set", "/n", 2)]
         assert (await agent.read()).state == {"n": 1, "big": "x" * 100}
 
     run(scenario)
 
 
-def test_with_merge_only_own_changes_since_the_last_read_are_saved() -> None:
-    async def scenario(client: Client, agent: Agent) -> None:
-        other = client.agent("a")
-        assert await agent.save({"mine": 1, "shared": 1, "list": [1]}, merge=True) is not None
-        state = await agent.get_state()
-        assert isinstance(state, dict)
-        await other.update({"theirs": 2, "shared": 2, "mine": 9})
-        await other.append(ops.append("/list", 2))
-        state["mine"] = 3
-        assert await agent.save(state, merge=True) is not None
-        assert await agent.get_state() == {"mine": 3, "shared": 2, "list": [1, 2], "theirs": 2}
+BEFORE = {"n": 100, "m": 1, "list": [1, 2, 3]}
 
-        state = {"mine": 3, "shared": 2, "list": [1, 2], "theirs": 2}  # as it was read just now
-        del state["theirs"]
-        await other.update({"mine": 4})
-        await agent.save(state, merge=True)
-        assert await agent.save(state, merge=True) is None  # the object still has its own view: that is the base now
-        assert await other.get_state() == {"mine": 4, "shared": 2, "list": [1, 2]}
-        with pytest.raises(Conflict):
-            await agent.save({}, merge=True, expected_seq=1)
-        await agent.save(state, merge=True)
-        assert await other.get_state() == {"mine": 4, "shared": 2, "list": [1, 2]}
-        await agent.save(state)  # without it, all becomes as saved
-        assert await other.get_state() == state
+
+@pytest.mark.parametrize(
+    ("mine", "theirs", "after"),
+    [
+        ({"n": 70}, {"m": 2}, {"n": 70, "m": 2}),
+        ({}, {"m": 2}, {"m": 2}),
+        ({"list": [0, 1, 2, 3]}, {"list": [1, 2, 3, 4]}, {"list": [0, 1, 2, 3, 4]}),
+        ({"new": {"a": 1}}, {"new": {"b": 1}}, {"new": {"a": 1, "b": 1}}),
+        ({"n": 70, "m": 2}, {"n": 80}, "/n"),
+        ({"n": 70}, {"n": 70}, "/n"),
+        ({"list": [1, 2, 3, 4]}, {"list": [1, 2, 3, 5]}, "/list"),
+        ({"list": [2, 3]}, {"list": [2, 3]}, "/list"),
+    ],
+)
+@pytest.mark.parametrize("how", ["save", "edit"])
+def test_a_save_keeps_the_changes_of_others_or_is_refused(how: str, mine: dict, theirs: dict, after: object) -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save(BEFORE)
+        await client.agent("a").update(theirs)
+        await agent.drift({})  # The library's own reads don't count.
+        if isinstance(after, dict):
+            await getattr(agent, how)(BEFORE | mine)
+            assert await agent.save(BEFORE | mine) is None
+            assert await agent.get_state() == BEFORE | after
+            return
+        for _ in range(2):
+            with pytest.raises(Conflict) as caught:
+                await getattr(agent, how)(BEFORE | mine)
+            assert (caught.value.reason, caught.value.metadata["path"]) == (Reason.MERGE_CONFLICT, after)
+        assert await agent.get_state() == BEFORE | theirs
+        await agent.save(BEFORE | mine)
+        assert await agent.get_state() == BEFORE | mine
+
+    run(scenario)
+
+
+def test_an_object_that_has_not_read_replaces_nothing() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"a": 1})
+        await client.agent("a").save({"a": 1, "b": 1})
+        for state in ({"a": 2, "b": 1}, {"a": 1}):
+            with pytest.raises(Conflict):
+                await client.agent("a").save(state)
+        await client.agent("a").save({"c": 1}, merge=False)
+        assert await agent.get_state() == {"c": 1}
+
+    run(scenario)
+
+
+def test_tasks_that_share_an_object_save_their_own_changes() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        all_have_read, shared = asyncio.Barrier(3), {}
+
+        async def add_to_own(key: str) -> None:
+            state = await agent.get_state()
+            await all_have_read.wait()
+            await agent.save({**state, key: 1})
+
+        async def add_to_shared(key: str) -> None:
+            for count in (1, 2):
+                shared[key] = count
+                await agent.save(shared)
+
+        await asyncio.gather(*map(add_to_own, "abc"))
+        shared = await agent.get_state()
+        await asyncio.gather(*map(add_to_shared, "de"))
+        assert await agent.get_state() == {"a": 1, "b": 1, "c": 1, "d": 2, "e": 2}
+
+    run(scenario)
+
+
+def test_a_save_whose_answer_was_lost_can_be_repeated() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"n": 1})
+        await lost_answer(client, "Append", agent.save({"n": 2}))
+        assert await agent.save({"n": 2}) is None
 
     run(scenario)
 
@@ -231,7 +287,7 @@ def test_a_person_edits_while_an_agent_works_under_its_lease() -> None:
         async with agent.lease():
             await agent.update({"count": 5})
             with pytest.raises(StaleOwner):
-                await person.save(state, merge=True)
+                await person.save(state)
             assert await person.edit(state, cause="by ann", force=True) is not None
             await agent.append(ops.increment("/count"))  # its lease goes on
         assert await agent.get_state() == {"limit": 100, "count": 6}

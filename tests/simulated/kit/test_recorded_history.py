@@ -116,7 +116,7 @@ def test_the_checkers_notice_a_stale_read(monkeypatch):
 async def two_appends_and_a_read(cluster, history):
     agent = cluster.connect(history=history).agent("x")
     await agent.append(ops.set("/n", 1))
-    await agent.save({"n": 2})
+    await agent.save({"n": 2}, merge=False)
     await agent.read()
 
 

@@ -292,10 +292,10 @@ def test_an_old_program_keeps_the_fields_of_the_new_one() -> None:
             await new.agent("a").save({"n": 1, "approved_by": "the lawyer"})
             plan = (await old.agent("a").rehydrate_as(Plan)).state
             await new.agent("a").append(ops.set("/more", [1]))
-            await old.agent("a").save({**plan.model_dump(), "n": 2})  # another object of the same client
-            await old.agent("a").save({"n": 3})
+            await old.agent("a").save({**plan.model_dump(), "n": 2}, merge=False)  # another object of the same client
+            await old.agent("a").save({"n": 3}, merge=False)
             assert (await new.agent("a").read()).state == {"n": 3, "approved_by": "the lawyer", "more": [1]}
-            await new.agent("a").save({"n": 4})  # it read no model: the state is what it says
+            await new.agent("a").save({"n": 4}, merge=False)  # it read no model: the state is what it says
             assert (await new.agent("a").read()).state == {"n": 4}
 
     run(scenario)

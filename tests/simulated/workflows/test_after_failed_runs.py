@@ -32,26 +32,22 @@ async def saves(agent, text, reads_again):
     await agent.save({**state, text: 2})
 
 
-@pytest.mark.parametrize(
-    ("is_overtaken", "reads_again", "warnings"), [(True, False, 1), (True, True, 0), (False, False, 0)]
-)
+@pytest.mark.parametrize("reads_again", [True, False])
 @simulated()
-async def test_a_retry_says_where_the_overwritten_state_is(cluster, client, is_overtaken, reads_again, warnings):
+async def test_a_retry_saves_only_its_own_changes(cluster, client, reads_again):
     agent = client.agent("a")
     async with client.worker(saves):
         await has_status(run := await agent.start(saves, "first", reads_again), "failed")
-        if is_overtaken:
-            await has_status(await agent.start(saves, "later", reads_again), "done")
+        await has_status(await agent.start(saves, "later", reads_again), "done")
         await run.retry()
         await run.result(timeout_s=60)
-    seqs = [int(each.partition("seq=")[2].partition(")")[0]) for each in (await run.info()).warnings]
-    assert [(await agent.read(seq=seq)).state for seq in seqs] == [{"later": 2}] * warnings
+    assert await agent.get_state() == {"first": 2, "later": 2}
 
 
 WRITES = {
     "update": lambda agent, total: agent.update({"total": total}),
     "set": lambda agent, total: agent.append(ops.set("/total", total)),
-    "merge": lambda agent, total: agent.save({"total": total}, merge=True),
+    "save": lambda agent, total: agent.save({"total": total}),
     "patch": lambda agent, total: agent.append(ops.merge("", {"total": total})),
     "many": lambda agent, total: agent.append_many([Mutation.of(ops.set("/total", total))]),
     "delete": lambda agent, total: agent.append(ops.delete("/total") if total == 1 else ops.set("/total", total)),
@@ -59,13 +55,20 @@ WRITES = {
 }
 
 
+@tallystick.step
+async def counts_up(amount, state):
+    state[f"steps of {amount}"] = 1
+
+
 @tallystick.workflow
 async def adds(agent, write, amount):
     total = (await agent.get_state()).get("total", 0)
     await WRITES[write](agent, total)
+    await counts_up(amount)
     if not happened:
         happened.append("failed")
         raise ValueError
+    await agent.update({f"steps of {amount}": 2})
     for each in (1, amount):
         await WRITES[write](agent, total + each)
 
@@ -74,14 +77,18 @@ async def adds(agent, write, amount):
 @pytest.mark.parametrize("is_overtaken", [True, False])
 @pytest.mark.parametrize("write", WRITES)
 @simulated()
-async def test_only_a_write_over_another_runs_value_is_warned_about(cluster, client, write, is_overtaken):
+async def test_only_a_write_over_another_runs_value_is_refused(cluster, client, write, is_overtaken):
     async with client.worker(adds):
         await has_status(run := await client.agent("a").start(adds, write, 10), "failed")
         if is_overtaken:
             await has_status(await client.agent("a").start(adds, write, 20), "done")
         await run.retry()
-        await run.result(timeout_s=60)
-    assert len((await run.info()).warnings) == (is_overtaken and write != "increment")
+        if is_overtaken and write != "increment":
+            await has_status(run, "failed")
+            assert "MERGE_CONFLICT" in str((await run.info()).error)
+            assert (await client.agent("a").get_state())["total"] == 20
+        else:
+            await run.result(timeout_s=60)
 
 
 @tallystick.step(name="pay", once_per="order", attempts=1)

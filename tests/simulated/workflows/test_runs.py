@@ -103,7 +103,7 @@ async def test_the_lease_of_another_client_holds_the_queue_back(cluster, client)
 async def survivor(agent):
     before = await agent.get_state()
     appended = await agent.append(ops.increment("/n", 1), checkpoint="counted")
-    await agent.save({"n": 1, "saved": True})
+    await agent.save({"n": 1, "saved": True}, merge=False)
     drawn = [await agent.random_id(), str(await agent.now())]
     happened.append((before, appended, drawn))
     await hang("survivor")

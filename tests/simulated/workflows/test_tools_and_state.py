@@ -38,23 +38,31 @@ async def shop(agent, how, *, at_once):
     await agent.update({"cart": []})
     before, loop = snapshot(agent), Loop("bot", ["bot", "", 1])
 
-    def call(item):
-        return loop.call("tool/add", item, lambda: globals()[how](agent, item), ONE_ATTEMPT, is_tool=True)
+    async def tool(item):
+        try:
+            await globals()[how](agent, item)
+        except tallystick.Conflict as error:
+            return error.reason
+        return None
 
-    await asyncio.gather(*map(call, "ab")) if at_once else [await call(item) for item in "ab"]
+    def call(item):
+        return loop.call("tool/add", item, lambda: tool(item), ONE_ATTEMPT, is_tool=True)
+
+    refusals = await asyncio.gather(*map(call, "ab")) if at_once else [await call(item) for item in "ab"]
     await agent.sleep(10)
-    return snapshot(agent) == before
+    assert snapshot(agent) == before, "an agent that serves as the dependencies must not count as changed"
+    return [each for each in refusals if each]
 
 
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize("how", [save, update, update_own_key, append])
 @simulated()
-async def test_only_a_lost_update_of_parallel_tools_gives_a_warning(cluster, client, how, at_once):
+async def test_only_a_lost_update_of_parallel_tools_is_refused(cluster, client, how, at_once):
     async with client.worker(shop):
-        run = await client.agent("ann").start(shop, how.__name__, at_once=at_once)
-        assert await run.result(), "an agent that serves as the dependencies must not count as changed"
-    is_lost = at_once and how in (save, update)
-    assert ["a parallel tool had changed" in each for each in (await run.info()).warnings] == [True] * is_lost
+        refusals = await (await client.agent("ann").start(shop, how.__name__, at_once=at_once)).result()
+    assert refusals == ["MERGE_CONFLICT"] * (at_once and how in (save, update))
+    state = await client.agent("ann").get_state()
+    assert len(state["cart"]) + len(state) - 1 == 2 - len(refusals)
 
 
 @tallystick.step
@@ -68,25 +76,20 @@ async def saves_after_step(agent, how, waits):
     await note_refund()
     if waits:
         await agent.sleep(60)
-    if how == "reads again":
+    try:
+        await agent.save({**state, how: ["eve"]})
+    except tallystick.Conflict:
         state = await agent.get_state()
-    if how == "restores":
-        try:
-            int("no number")
-        except ValueError:
-            await agent.save(state)
-            return
-    await agent.save({**state, "turns": 1}, merge=how == "merges")
+        await agent.save({**state, how: [*state[how], "eve"]})
+    await agent.sleep(60)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("waits", [False, True])
-@pytest.mark.parametrize("before", [{"turns": 0}, {"refunds": ["ann"]}])
-@pytest.mark.parametrize("how", ["overwrites", "merges", "reads again", "restores"])
+@pytest.mark.parametrize(
+    ("how", "after"), [("guests", {"refunds": ["bob"], "guests": ["eve"]}), ("refunds", {"refunds": ["bob", "eve"]})]
+)
 @simulated()
-async def test_a_run_warns_if_its_save_undoes_the_change_of_its_own_step(cluster, client, how, before, waits):
-    await client.agent("a").save(before)
+async def test_a_save_keeps_the_change_of_its_own_step(cluster, client, how, after, waits):
     async with client.worker(saves_after_step):
-        await (run := await client.agent("a").start(saves_after_step, how, waits)).result(timeout_s=600)
-    assert ("bob" in (await client.agent("a").get_state()).get("refunds", ())) == (how in ("merges", "reads again"))
-    assert ["that change is gone" in each for each in (await run.info()).warnings] == [True] * (how == "overwrites")
+        await (await client.agent("a").start(saves_after_step, how, waits)).result(timeout_s=600)
+    assert await client.agent("a").get_state() == after

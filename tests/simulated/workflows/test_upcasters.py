@@ -79,11 +79,11 @@ async def test_a_save_that_was_interrupted_is_applied_once(cluster, client, monk
         async with killed_afterwards(cluster, take_fees):
             await has_happened("saving")
     await cluster.sleep(5)  # The lease ends.
-    await client.agent("account").update({"balance": 500})
+    await client.agent("account").update({"deposit": 500})
     await register_second_version(client)
     assert await final_balance(cluster, run) == 79
     operations = [operation async for each in client.agent("account").log() for operation in each.mutation.operations]
-    assert sum(b"90" in each.value_json for each in operations) == 1
+    assert sum(each.value_json == b"90" for each in operations) == 1
 
 
 @pytest.mark.slow

@@ -54,6 +54,8 @@ def edit_state(
     try:
         asyncio.run(_edit(connection, name, branch, source, cause, wait_s=wait_s, force=force))
     except Conflict as error:
+        if error.reason is Reason.MERGE_CONFLICT:
+            raise CliError(error.message, failure_for(error).code, "Run the command again.") from error
         if error.reason is not Reason.LEASE_HELD:
             raise
         advice = "Give it more time with --wait, or write without a pause with --force."
