@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from datetime import datetime
 from typing import Any, Final
 
@@ -17,7 +16,6 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.workflows.execution import execution_of
 
-_KEY_CHARS: Final = 32
 _SHARED_KEY: Final = (
     "an agent reads the effect_key of the step or tool that runs it, so its effects would share one key. Give "
     "the agent its own TallystickDurability(), or call it with run_agent or run_graph. In a hook or an output "
@@ -108,9 +106,7 @@ class CurrentRun:
             warn_once(_READ_AGAIN.format(function_in(scope.inside) or "a step"))
         scope.has_read_key = True
         scope.failures.count_work()  # In an `except` block, the key may be that of a fallback.
-        return hashlib.sha256(
-            "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.identity]).encode()
-        ).hexdigest()[:_KEY_CHARS]
+        return scope.run.replay.keys.key_of(scope)
 
 
 def current_run() -> CurrentRun | None:

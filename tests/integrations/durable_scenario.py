@@ -178,26 +178,6 @@ class DurableScenario:
         assert ["tool 'pay' again with the same" in each for each in simulate(scenario)] == [True] * is_repeated
 
     @pytest.mark.slow
-    @pytest.mark.parametrize("fails", [True, False])
-    def test_so_it_does_if_a_tool_has_caught_the_error_of_an_effect_that_is_then_called_differently(self, fails):
-        @tallystick.step(attempts=1)
-        async def charge(payments, *, effect_key):
-            if fails and payments == 1:
-                raise TimeoutError
-
-        async def charge_quietly():
-            with suppress(TimeoutError):
-                await charge(len(world.bank))
-
-        async def scenario(_cluster, client):
-            world.in_tool = charge_quietly
-            async with client.worker(self.turn):
-                await (run := await client.agent("ann").start(self.turn, "twice")).result()
-            return (await run.info()).warnings
-
-        assert ["has only reworded its call" in each for each in simulate(scenario)] == [True] * fails
-
-    @pytest.mark.slow
     def test_a_cancel_warns_if_it_takes_back_what_a_finished_tool_has_planned(self):
         async def plan():
             await tallystick.current_run().agent.start("remind", at=3600)

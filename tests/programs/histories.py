@@ -9,10 +9,11 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 from tallystick import Client, Conflict, RunCancelled, StepStatus
 from tallystick._model.question_names import is_hold
+from tallystick.runs.retries.effect_keys import EffectKeys
 from tallystick.testing import SimCluster
 from tests.programs.deploys import DeployedProcess, Deploys
 from tests.programs.edits import check_repeats, edited, with_patches, with_payments
@@ -112,6 +113,8 @@ class _Histories:
         self._program = program
         self._numbers = itertools.count()
 
+    # No handler of a generated program undoes anything, so nobody has to be asked about that.
+    @patch.object(EffectKeys, "_was_undone", AsyncMock(return_value=False))
     async def run(self, cluster: SimCluster, histories: Sequence[str]) -> Failure | None:
         self._cluster = cluster
         for name in histories:

@@ -93,7 +93,7 @@ class Process:
                     name = name.rpartition(":")[0]
                 await self.point(f"{kind} {request.agent.agent} {name}")
                 is_alarm = ":tallystick.diverged:" in name or ":tallystick.held:" in name
-                if is_alarm and not any(is_right(request, self.world) for is_right in _RIGHT_WARNINGS):
+                if is_alarm and not _rightly_warns_of_cleanup(request, self.world):
                     self.world.has_alarm = True
                     self.world.lines.append(f"ALARM {getattr(request, 'result', b'')[:400]}")
             return await write(method, request, **options)
@@ -248,10 +248,10 @@ def _function_at(statement: str, comments: int) -> Callable[[Awaitable[Any]], Aw
 class _AgentCalls:
     """The calls of a program in the run of an agent."""
 
-    def __init__(self, process: Process, agent: Agent) -> None:
+    def __init__(self, process: Process, agent: Agent, around: tuple[str, ...] = ()) -> None:
         self._process = process
         self._world = process.world
-        self._agent = agent
+        self._agent, self._around = agent, around
         self._cut: list[str] = []
         self.learned: list[str] = []
         """The sites whose outcomes it has got, without those inside steps."""
@@ -285,7 +285,7 @@ class _AgentCalls:
         return "early" if now_s() < due_s - 0.002 else None
 
     async def enter(self, kind: str, site: str, argument: str, body: Body) -> str:
-        inner, self._world.kinds[site] = _AgentCalls(self._process, self._agent), kind
+        inner, self._world.kinds[site] = _AgentCalls(self._process, self._agent, (*self._around, site)), kind
         if kind == "nested":
             calling = _in_version(_nested, min(1, self._world.version))(argument)
         else:
@@ -295,6 +295,7 @@ class _AgentCalls:
 
     async def _recorded(self, call: _Call, argument: str, calling: Awaitable[Any]) -> Any:
         self._world.calls[call.site].add(argument)
+        self._world.around[call.site] = self._around
         _CALL.set(call)
         if sys.exception():
             self._world.in_handlers.add(call.site)
@@ -341,18 +342,3 @@ def _rightly_warns_of_cleanup(request, world: World) -> bool:
         return True
     is_due = "CANCEL" in world.lines and any(line.startswith("KILL") for line in world.lines)
     return is_due and b"cleanup inside that call may not have run" in text
-
-
-def _rightly_warns_of_repeat(request, world: World) -> bool:
-    """A run has to say if it has used a key, and calls a step that has failed again with the same arguments."""
-    if b"is now called again with the same arguments" not in request.SerializeToString():
-        return False
-    failed = [site for site, outcomes in world.seen.items() if any("Error" in each for each in outcomes)]
-    failed += world.cancelled
-    kinds = {site: kind.replace("stalled", "keyed") for site, kind in world.kinds.items()}
-    calls = {site: {(kinds.get(site), each) for each in arguments} for site, arguments in world.calls.items()}
-    is_repeated = any(calls[other] & calls.get(site, set()) for site in failed for other in calls if other != site)
-    return is_repeated and any(effects[0].kind == "keyed" for effects in world.effects.values() if effects)
-
-
-_RIGHT_WARNINGS = (_rightly_warns_of_cleanup, _rightly_warns_of_repeat)

@@ -36,9 +36,7 @@ def check_so_far(world: World) -> None:
 
 async def check(program: Block, world: World, states: Mapping[str, list[str]]) -> None:
     """Raise `Broken` unless the history of a finished run, and the states that it wrote, are right."""
-    keys = Counter(effects[0].key for effects in world.effects.values() if effects[0].key)
-    if max(keys.values(), default=1) > 1:
-        raise Broken("key: two sites have the same one")
+    _check_shared_keys(world)
     reference = _Reference(world)
     await caught(execute(program, reference, Place()))
     # The end of an execution can cancel the code too, but its cleanup must then have no effect.
@@ -48,6 +46,17 @@ async def check(program: Block, world: World, states: Mapping[str, list[str]]) -
         found, written = states.get(agent, []), reference.written[agent]
         if sorted(found) != sorted(written) or found != [each for each in world.outcomes if each in written]:
             raise Broken(f"state: {agent} has {found}, and its steps wrote {written}")
+
+
+def _check_shared_keys(world: World) -> None:
+    """A key is passed on only to an equal call, and only by one that has failed or whose outer step has."""
+    failed = world.cancelled | {site for site, outcomes in world.seen.items() if any("Error" in x for x in outcomes)}
+    failed |= {site for site, effects in world.effects.items() if any(each.has_failed for each in effects)}
+    keyed = {site: effects[0] for site, effects in world.effects.items() if effects[0].key}
+    keepers = Counter(each.key for site, each in keyed.items() if failed.isdisjoint([site, *world.around[site]]))
+    requests = Counter(key for key, _ in {(each.key, each.argument) for each in keyed.values()})
+    if max([*keepers.values(), *requests.values()], default=1) > 1:
+        raise Broken("key: two sites have the same one")
 
 
 def _check_repeats(site: str, effects: list[Effect], world: World) -> None:

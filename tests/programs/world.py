@@ -57,6 +57,7 @@ class World:
         seen: by site, the outcomes that the program has learned.
         cancelled: the sites whose calls have ended with `CancelledError`.
         given_up: the stalled ones among them after which the program has sent another request.
+        around: by site, the sites of the steps that it is inside.
         in_handlers: the sites that were called while the program handled an error.
         outcomes: of all requests, in their order.
         answers: the question of each answer.
@@ -79,6 +80,7 @@ class World:
         self.seen: defaultdict[str, set[str]] = defaultdict(set)
         self.cancelled: set[str] = set()
         self.given_up: set[str] = set()
+        self.around: dict[str, tuple[str, ...]] = {}
         self.in_handlers: set[str] = set()
         self.outcomes: list[str] = []
         self.answers: dict[str, str] = {}

@@ -55,6 +55,8 @@ class Call:
         is_admitted: it has had its turn, and is made or gets its stored outcome.
         has_paused: its last attempt is known to have failed, and the pause after that is over.
         has_returned: the function of its step has returned, though the result may not be stored yet.
+        keys_at: when the code made it, by the clock of `EffectKeys`.
+        effect_key: what that parameter of its step has got.
         has_used_key: `Scope.has_used_key` was true for one of its attempts in this execution.
         has_given_up: its step has raised `GiveUp`, so its effect hasn't happened.
         has_raised_cancel: in a plain run, its function has raised `CancelledError` though nobody cancelled it.
@@ -105,6 +107,8 @@ class Call:
     is_admitted: bool = False
     has_paused: bool = False
     has_returned: bool = False
+    keys_at: int = 0
+    effect_key: str = ""
     has_used_key: bool = False
     has_given_up: bool = False
     has_raised_cancel: bool = False

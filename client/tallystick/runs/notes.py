@@ -186,12 +186,12 @@ class Notes:
         self._unwritten[note] = None
         return note
 
-    def replace(self, kind: str, key: str, value: dict[str, Any], others: Iterable[Note] = ()) -> None:
+    def replace(self, kind: str, key: str, value: dict[str, Any], others: Iterable[Note] = ()) -> Note:
         """Add a note that withdraws the earlier one with its key, and `others` too."""
         earlier = self.get(kind, key)
         # If that one is never stored, this one has to withdraw what it would have.
         inherited = earlier.value.get("names", ()) if earlier and earlier in self._unwritten else ()
-        self.add(kind, key, {**value, "names": [*inherited, *self.drop(filter(None, [earlier, *others]))]})
+        return self.add(kind, key, {**value, "names": [*inherited, *self.drop(filter(None, [earlier, *others]))]})
 
     def warn(self, warning: str, key: str = "") -> None:
         """Give the run a warning, and log it once in this process. The default key is the digest of the text."""

@@ -70,8 +70,8 @@ from tallystick.runs.races.contestants import (
     record_effect,
     record_new_call,
 )
-from tallystick.runs.races.loose_ends import warn_if_repeated
 from tallystick.runs.retries.after_error import AfterError
+from tallystick.runs.retries.effect_keys import EffectKeys
 from tallystick.runs.retries.failed_calls import (
     forget_after_cancel,
     forget_inner_failures,
@@ -84,7 +84,6 @@ from tallystick.runs.retries.failed_calls import (
 )
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, replaces_cancel
 from tallystick.runs.retries.lost_tasks import LostTasks
-from tallystick.runs.retries.unknown_outcomes import UnknownOutcomes
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
@@ -211,7 +210,7 @@ class Replay:
         self.lost_tasks: Final = LostTasks(self.stored, self.notes)
         self.stored_path: Callable[[str], str] = str
         self.lost_changes: Final = LostChanges(self)
-        self.unknown_outcomes: Final = UnknownOutcomes(self.notes, self.has_result)
+        self.keys: Final = EffectKeys(self)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.class_problem = ""
@@ -236,6 +235,7 @@ class Replay:
         self.is_replay = bool(steps)
         await self.stored.load(steps, notes)
         self.journal.load(notes)
+        self.keys.load()
         if any(note.kind in (FAILURE, BEGUN) and "error" in note.value for note in notes):
             self.earlier_error_classes = local_error_classes()
         self.has_blocks = self.stored.has_label(LIMIT)
@@ -308,7 +308,7 @@ class Replay:
     async def _count(self, call: Call) -> None:
         """Count a call in the workflow and in the races around it."""
         scope = call.caller.scope
-        call.began_s = scope.run.loop.time()
+        call.began_s, call.keys_at = scope.run.loop.time(), self.keys.now()
         if self.control:
             await self.control.call_begins(call)
         elif self.is_replay:
@@ -355,10 +355,9 @@ class Replay:
         await self.after_error(scope).call_begins(call)
         if call.does_work:
             call.work_numbers = tuple(around.failures.count_work() for around in scope.chain)
-        if not (call.has_outcome or call.was_begun):
-            self.unknown_outcomes.check_new_call(call)
-            if self.is_replay and self.is_effect(call):
-                await self.lost_changes.check_effect(call)
+        await self.keys.call_proceeds(call)
+        if self.is_replay and not (call.has_outcome or call.was_begun) and self.is_effect(call):
+            await self.lost_changes.check_effect(call)
         if call.step and call.step.step.on_admitted:
             call.step.step.on_admitted()
         if self.has_races:
@@ -391,7 +390,6 @@ class Replay:
     async def _proceed_in_races(self, call: Call) -> None:
         if not call.has_outcome:
             record_new_call(call.caller.scope)
-            warn_if_repeated(call)
             for each in call.contestants if self.stored.get(call.name) else ():
                 each.loose_ends.call_resumes(call)
             for each in call.contestants if call.does_work and not call.has_lost else ():
@@ -418,7 +416,9 @@ class Replay:
                 if isinstance(error, Exception):
                     await forget_inner_failures(call)
                 return  # The code has left this call behind.
-            self.unknown_outcomes.call_was_made(call, error)
+            if isinstance(error, Exception):  # Its note has to be stored before the failure.
+                self.keys.call_ends(call, has_failed=True)
+                self.keys.begins(call.name)
             if error is None:
                 await self._return_in_order(call, call.name)
             elif isinstance(error, Exception) or call.has_raised_cancel:
@@ -454,6 +454,8 @@ class Replay:
         scope, control = call.caller.scope, self.control
         scope.calling.pop(call, None)
         scope.order.release(call)
+        if isinstance(error, Exception | asyncio.CancelledError | None) and not scope.run.has_ended:
+            self.keys.call_ends(call, has_failed=error is not None)
         for each in call.contestants:
             each.call_ends(call.key)
         for each in call.all_contestants:
@@ -511,6 +513,7 @@ class Replay:
         call.key, call.cause = call_key(call.digest, call.count, wait), self.origin_of(call).cause
         call.was_begun = self.stored.get(call.name) is not None
         scope.record_call(call.name)
+        self.keys.begins(call.name)
         for each in call.contestants:
             each.call_is_identified(call.key, MadeCall(call.digest, call.count, call.name, call.is_question))
         if self.control:
@@ -596,7 +599,9 @@ class Replay:
 
         async def effect(effect_key: str) -> JSON:
             nonlocal changes
-            filled: dict[str, object] = {EFFECT_KEY: effect_key} if step.takes_key else {}
+            filled: dict[str, object] = {}
+            if step.takes_key:
+                filled[EFFECT_KEY] = call.effect_key = effect_key = await self.keys.parameter(call, effect_key)
             if has_state:
                 fill = partial(scope.first_defaults, call.name, counts=False)
                 state = StepState(await self.log.state(), step.types, self._spare_copies, fill)

@@ -63,7 +63,7 @@ class Reruns:
             reply: a number that grows from one reply of the model to the next.
         """
         run = self._scope.run
-        if not action.name.startswith(run.name):
+        if not action.name.startswith(run.name) or run.replay.keys.owner(action.name) != action.name:
             return
         first = run.replay.notes.get(BEGUN, key := digest_of(["keyed tool", self.turn, tool, action.label, arguments]))
         if first is None:

@@ -152,7 +152,6 @@ class _Race:
             for each in self._losers():
                 each.loose_ends.warn()
                 each.loose_ends.note_running_steps()
-                each.loose_ends.note_cut_effects()
             calls = {
                 name: {key: list(call) for key, call in each.calls.items()} for name, each in self._contestants.items()
             }

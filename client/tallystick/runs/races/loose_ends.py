@@ -37,8 +37,6 @@ class LooseEnds:
         """The calls in progress, also those inside steps, each with whether it began after the cancel."""
         self._ended: set[str] = set()
         self._has_had_effect = False
-        self._with_keys: set[str] = set()
-        """The names of the steps that have used a key, and of those around them."""
         self._cut_cleanup: Call | None = None
 
     def call_begins(self, call: Call, *, is_cleanup: bool) -> None:
@@ -63,8 +61,6 @@ class LooseEnds:
         notes, is_cancel = self._replay.notes, isinstance(error, asyncio.CancelledError)
         if self._open.pop(call, False) and is_cancel:
             self._cut_cleanup = call
-        if error is None:
-            self._note_effect(call)
         self.interrupted.pop(call.name, None)
         self._ended.add(digest_of(call.name))
         self._has_had_effect |= error is None and self._is_effect(call)
@@ -89,20 +85,6 @@ class LooseEnds:
                 _warn_of_cut(call, f"after {_shown(call)} had had its effect, but before the code got the result")
             elif self._has_had_effect and _is_about_to_work(call):
                 _warn_of_cut(call, f"after an effect, just before its call of {_shown(call)} could begin")
-
-    def note_cut_effects(self) -> None:
-        """Record the steps whose keys may have been used, since an equal call after the race gets other keys."""
-        for call in self._open:
-            if call.attempts or self._replay.stored.get(call.name):
-                self._note_effect(call)
-        notes = self._replay.notes
-        for call in filter(self._is_own, self._open):
-            if call.name in self._with_keys and call.once_per is None and not notes.get(BEGUN, _cut_key(call)):
-                notes.add(BEGUN, _cut_key(call), {})
-
-    def _note_effect(self, call: Call) -> None:
-        if self._is_effect(call) and call.once_per is None:
-            self._with_keys.update([call.name, *(each.inside for each in call.caller.scope.chain)])
 
     def note_running_steps(self) -> None:
         """Give each running step a note until it has ended, since a replay doesn't enter it to finish its cleanup.
@@ -168,10 +150,6 @@ def _unwinding(call: Call) -> str:
     return digest_of(["unwinding", call.key])
 
 
-def _cut_key(call: Call) -> str:
-    return digest_of(["cut effect", call.digest])
-
-
 def _warn_of_cut(call: Call, when: str) -> None:
     _warn(
         call,
@@ -185,17 +163,6 @@ def _warn(call: Call, warning: str) -> None:
     if notes.get(DIVERGED, key) is None:
         logger.warning("%s", warning)
         notes.add_warning(key, warning)
-
-
-def warn_if_repeated(call: Call) -> None:
-    """Warn if a new call equals one in which a loser was cancelled after it had got a key."""
-    notes = call.caller.scope.run.replay.notes
-    if call.step and not call.has_lost and notes.get(BEGUN, _cut_key(call)):
-        notes.warn(
-            f"{_LOSER} was cancelled during its call of {call.label}, and the run makes an equal call with another "
-            "effect_key. Unless the code has undone the first, that effect may have happened twice. To try it again "
-            "with the same key, give the step a timeout_s in place of the race"
-        )
 
 
 def warn_of_early_loss(call: Call) -> None:
