@@ -123,6 +123,8 @@ class Reason(enum.StrEnum):
     NODE_NOT_STARTED = "NODE_NOT_STARTED"
     WRONG_KEY = "WRONG_KEY"
     FORKED = "FORKED"
+    OUTSIDE_RUN = "OUTSIDE_RUN"
+    NOT_RECORDED = "NOT_RECORDED"
     SECRET_NOT_ALLOWED = "SECRET_NOT_ALLOWED"  # noqa: S105
     SECRET_NOT_FOUND = "SECRET_NOT_FOUND"  # noqa: S105
     SECRET_UNAVAILABLE = "SECRET_UNAVAILABLE"  # noqa: S105
@@ -590,6 +592,13 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         StatusCode.FAILED_PRECONDITION,
         "If the process must be forked, fork it before the first call of a client.",
     ),
+    Reason.OUTSIDE_RUN: ErrorRule(
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "Call the step in a workflow or in the function of `agent.run`. For threads, use `agent.executor()` or "
+        "`asyncio.to_thread`. To store nothing, call the step's attribute `plain`.",
+    ),
+    Reason.NOT_RECORDED: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.SECRET_NOT_ALLOWED: ErrorRule(
         Denied,
         StatusCode.PERMISSION_DENIED,

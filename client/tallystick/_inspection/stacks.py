@@ -19,11 +19,6 @@ _PACKAGE: Final = (str(Path(__file__).parents[1]) + os.sep, contextlib.__file__)
 _SCHEDULERS: Final = tuple(str(Path(str(module.__file__)).parent) + os.sep for module in (asyncio, concurrent.futures))
 
 
-def calling_line(thread: threading.Thread | None) -> str:
-    """Return the same place as FILE:LINE. Both are empty if a task or a pool made the call."""
-    return "" if (frame := calling_frame(thread)) is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
-
-
 def callers(skip: int) -> Iterator[tuple[str, str]]:
     """Yield the module and name of each function on the stack, from the one that is `skip` levels above the caller."""
     for frame in islice(outward(inspect.currentframe()), skip + 1, None):

@@ -44,6 +44,10 @@ REFUSE_WRITE: Final[ContextVar[Callable[[], NoReturn] | None]] = ContextVar("tal
 """Set for code that may only read, with whichever client. It is called in place of a write."""
 
 
+WRITE_CHECKS: Final[list[Callable[[object], None]]] = []
+"""Each gets the request of every client's `write`, and may refuse it. Packages above this one add theirs at import."""
+
+
 def check_may_write() -> None:
     """Stop code that may only read."""
     if (refuse := REFUSE_WRITE.get()) is not None:
@@ -132,6 +136,8 @@ class Calls:
             Unavailable: no attempt was applied.
             Undecided: an attempt may have been applied.
         """
+        for check in WRITE_CHECKS:
+            check(request)
         if self.before_write is not None:
             self.before_write(request)
         return await self._unary(method, request, self.retry(timeout_s, key), to_leader=to_leader, writes=True)

@@ -40,6 +40,7 @@ from tallystick.errors import (
     error_for,
 )
 from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.runs.unrecorded import check_in_step
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.v1 import common_pb2, state_pb2
 
@@ -132,6 +133,7 @@ class AppendStream:
         self._fewer = asyncio.Event()  # set when a request was answered
 
     async def __aenter__(self) -> Self:
+        check_in_step("a stream of appends")
         check_may_write()
         self._calls.check_open()
         if self._runner is not None:

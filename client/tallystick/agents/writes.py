@@ -23,7 +23,6 @@ from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Refused
 from tallystick.leases.write_epoch import WriteEpoch
-from tallystick.runs.scope import record_use
 from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.v1 import branch_pb2, common_pb2, erasure_pb2, retention_pb2, state_pb2
@@ -77,8 +76,6 @@ async def append(
 ) -> Appended:
     """Append mutations, with a checkpoint after them if that has a name. See `Agent.append_many`."""
     calls, log = writer.calls, (writer.name, writer.branch)
-    if idempotency_key is None:
-        record_use(writer.ref.namespace, *log, is_write=True)
     chain = calls.versions.to_check(writer.name, mutations)
     if chain is not None:
         expected_seq = await writer.migrator().ready(

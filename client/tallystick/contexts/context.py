@@ -51,8 +51,7 @@ from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.views import Views
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Compacted, Invalid, Unavailable
-from tallystick.runs.current import CURRENT
-from tallystick.runs.pitfalls import edited_context_in_workflow, opened_context_in_workflow
+from tallystick.runs.unrecorded import check_in_step
 from tallystick.workflows.claim_table import claims_agent
 from tallystick.workflows.store import WorkflowStore
 
@@ -123,7 +122,6 @@ class Context:
             raise RuntimeError("a context can be opened only once")
         check_may_write()
         self._calls.check_open()
-        _warn_outside_steps(opened_context_in_workflow)
         kept = await self._store.open()
         if self._contexts.has_deleted(kept.guid):  # deleted by this client: start with an empty replica
             kept = StoredReplica()
@@ -508,18 +506,11 @@ class Context:
 
     def _check_edit(self) -> None:
         self._audience.check_edit()
-        _warn_outside_steps(edited_context_in_workflow, in_tools=True)
+        check_in_step("an edit of a context", "Use agent.edit_context in a workflow, or move the edit into a step")
 
     def _watch(self) -> None:
         set_all_root_types(self.doc)
         self._state.replica.watch()
-
-
-def _warn_outside_steps(warn: Callable[[str], None], *, in_tools: bool = False) -> None:
-    if (scope := CURRENT.get()) is None or not scope.run.workflow or scope.run.has_ended:
-        return
-    if not scope.inside or (in_tools and scope.may_suspend):
-        warn(scope.run.workflow)
 
 
 def _open_claims(calls: ClientCalls, namespace: str, actor: str, guid: bytes, root: str, holder: str) -> Claims:

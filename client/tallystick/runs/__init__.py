@@ -19,7 +19,7 @@ The other modules, from the program down to the nodes:
     its values      json_conversion, shapes, losses, previews
     its attempts    retry, http_errors, step_clock
     a run           lifecycle (begins and ends it), scope, current, threads, lanes, forks, lease, pause, tracing,
-                    pitfalls, unsaved_turns and dry_runs (warnings)
+                    unrecorded (what it refuses), pitfalls, unsaved_turns and dry_runs (warnings)
     its calls       call, run (steps and recorded calls), once_per, child_runs, races/, limits/
     its questions   asking, questions, tool_questions
     continuing it   identity (stored names), counts, labels, origin, history, lasting, named_steps, notes,

@@ -19,9 +19,12 @@ from tallystick._model.json import JSONLike, encode
 from tallystick._model.shaped import decode_result, encode_result
 from tallystick._model.step_names import readable_name
 from tallystick._rpc.cancellation import Background
+from tallystick._util.context_variables import setting
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
+from tallystick.runs.current import CURRENT, IN_NAMED_STEP
 from tallystick.runs.identity import without_partial
+from tallystick.runs.step_decorator import outside_run
 from tallystick.runs.step_function import StepFunction
 from tallystick.runs.step_values import Happened, Step, StepError, StepStatus
 from tallystick.runs.steps import BegunStep, StepChange, Steps
@@ -93,6 +96,13 @@ async def run_step(
         Exception: any exception of the effect.
     """
     call = _checked_call(name, effect, args)
+    if (scope := CURRENT.get()) is None:
+        return await _run_step(steps, name, call, policy)
+    with setting(IN_NAMED_STEP, scope):
+        return await _run_step(steps, name, call, policy)
+
+
+async def _run_step(steps: Steps, name: str, call: _EffectCall, policy: StepPolicy) -> tuple[bytes, bool]:
     if policy.change is not None:
         policy = replace(policy, change=await steps.changes.prepare(policy.change, policy.timeout_s))
     begun = await _start_step(steps, name, None, policy)
@@ -259,14 +269,14 @@ def _checked_call(name: str, effect: Effect, args: tuple[object, ...]) -> _Effec
     """Return the call of an effect, or refuse one that cannot run, before the step is started.
 
     Raises:
-        Invalid: it is a generator function, or does not accept the arguments.
+        Invalid: it is a generator function, a decorated step outside a run, or does not accept the arguments.
     """
     function = inspect.unwrap(effect)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise Invalid(f"the effect of step {name!r} is a generator function, which would not run; {_COLLECT}")
     step = getattr(without_partial(effect), "_step", None)
-    if isinstance(step, StepFunction) and (step.takes_key or step.takes_state):  # Its signature hides these.
-        return _EffectCall(effect, args, step.takes_key)
+    if isinstance(step, StepFunction) and CURRENT.get() is None:
+        raise outside_run(step.label)
     try:
         accepted = signature(effect)
     except TypeError, ValueError:  # a builtin without a signature

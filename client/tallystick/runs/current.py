@@ -50,6 +50,9 @@ FRAMEWORK_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("tallystick_
 IN_ADAPTER: Final = ContextVar("tallystick_in_adapter", default=False)
 """Whether the current code is an adapter that stores a framework's data, and not the user's tool."""
 
+IN_NAMED_STEP: Final[ContextVar[Scope | None]] = ContextVar("tallystick_in_named_step", default=None)
+"""Within `agent.step`, the scope that has called it. In a plain run, such a step has no scope of its own."""
+
 RUN_GUARD: Final[ContextVar[Guard | None]] = ContextVar("tallystick_run_guard", default=None)
 """Redacts the secrets of the run around the current code. Unlike `CURRENT`, it stays set within `outside_runs`."""
 

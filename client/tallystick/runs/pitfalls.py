@@ -33,46 +33,6 @@ def warn_once(text: str) -> None:
     logger.warning("%s", text)
 
 
-def used_agent_outside_steps(place: str) -> None:
-    """The run's code reads or writes its own agent."""
-    warn_once(
-        f"{place} reads or writes the run's own agent outside a step. A continued run does that again, so it may take "
-        "another way or write twice. Move it into a step; the parameter `state` gives a step the agent's state"
-    )
-
-
-def used_other_agent_in_workflow(workflow: str) -> None:
-    """The code of a workflow reads or writes another agent than its own."""
-    warn_once(
-        f"workflow {workflow} reads or writes another agent outside a step. It does that again after each long wait "
-        "or crash, so it may take another way or write twice. Move it into a step"
-    )
-
-
-def opened_context_in_workflow(workflow: str) -> None:
-    """The code of a workflow opens a context."""
-    warn_once(
-        f"workflow {workflow} opens a shared context outside a step. It reads newer content after each long wait or "
-        "crash, so it may take another way. Use agent.read_context, which gives a replay the same content"
-    )
-
-
-def edited_context_in_workflow(workflow: str) -> None:
-    """The code of a workflow edits an open context."""
-    warn_once(
-        f"workflow {workflow} edits a shared context outside a step. It does that again after each long wait or "
-        "crash, so it may add the same thing twice. Use agent.edit_context, which makes an edit once"
-    )
-
-
-def used_outbox_in_workflow(workflow: str) -> None:
-    """A workflow or one of its steps opens an outbox."""
-    warn_once(
-        f"workflow {workflow} uses an outbox. A crash or a partition repeats the step or the code around it, which "
-        "then appends its entries twice. Return them from the step, and write them with agent.append outside it"
-    )
-
-
 def reported_outside_run(function: str, loss: str) -> None:
     """A thread without a run calls `usage` or `emit` while this process executes a workflow."""
     if not _WARNING_OF_REPORT.acquire(blocking=False):
@@ -195,3 +155,11 @@ def plain_fields(owner: Any) -> dict[str, str]:
 def differing(before: dict[str, str], after: dict[str, str]) -> list[str]:
     """Return the names of the fields that differ between two results of `plain_fields`."""
     return sorted(name for name in after if before.get(name) != after[name])
+
+
+def used_outbox_in_workflow(workflow: str) -> None:
+    """A workflow or one of its steps opens an outbox."""
+    warn_once(
+        f"workflow {workflow} uses an outbox. A crash or a partition repeats the step or the code around it, which "
+        "then appends its entries twice. Return them from the step, and write them with agent.append outside it"
+    )

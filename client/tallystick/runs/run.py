@@ -11,13 +11,11 @@ from typing import Final, cast
 from weakref import WeakSet
 
 from tallystick._inspection.closures import has_other_closure
-from tallystick._inspection.stacks import calling_line
 from tallystick._inspection.tasks import Survey
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._rpc.forks import forked_error
 from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
-from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
@@ -105,8 +103,6 @@ class Run:
         self._once = OnceSteps(replay, asking)
         self._counted_steps: set[tuple[Scope, str]] = set()
         self._running: dict[str, list[object]] = {}
-        self._has_steps = False
-        self._own_use = ""
         self._has_state = asyncio.Lock()
         if HAS_LIMITED_STEPS.is_set():
             from tallystick.runs.limits.spare_threads import spare_threads
@@ -179,9 +175,6 @@ class Run:
         self.check_running()
         if step.takes_state and caller.scope.has_state:
             raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
-        self._has_steps = True
-        if self._own_use:
-            pitfalls.used_agent_outside_steps(self._own_use)
         if problem := disguised_input(step_call):
             text = f"step {step.label} may get the result of another call, since {problem}"
             if self.workflow:
@@ -399,13 +392,6 @@ class Run:
             raise problem
         self.replay.class_problem = problem.message
         self.warn(problem.message)
-
-    def used_outside_steps(self) -> None:
-        """Record that the run's code reads or writes its own agent, and warn if the run has steps."""
-        if not (self._own_use or self.has_ended):
-            self._own_use = calling_line(caller_thread.get()) or "a task of the run"
-            if self._has_steps:
-                pitfalls.used_agent_outside_steps(self._own_use)
 
     def check_running(self) -> None:
         """Raise `RuntimeError` if the run has ended, as in a thread or task that it left behind."""

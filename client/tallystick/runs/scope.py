@@ -23,10 +23,9 @@ from tallystick._model.shaped import without_shape
 from tallystick._util.caller_thread import CALLER_ERROR, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import TallystickError
-from tallystick.runs import pitfalls
 from tallystick.runs.counts import Counts
 from tallystick.runs.current import CURRENT as CURRENT
-from tallystick.runs.current import FRAMEWORK_LOOPS, IN_ADAPTER, RUN_GUARD
+from tallystick.runs.current import FRAMEWORK_LOOPS, RUN_GUARD
 from tallystick.runs.identity import CHILD, ONCE
 from tallystick.runs.labels import ADDRESSED
 from tallystick.runs.lanes import LANE
@@ -277,18 +276,6 @@ class Caller:
     is_in_loop: bool = False
 
 
-def record_use(namespace: str, agent: str, branch: str, *, is_write: bool = False) -> None:
-    """Report to a run if its own code uses an agent outside of steps, or if a tool writes to another agent."""
-    scope = CURRENT.get()
-    if scope is None or (scope.inside and not (is_write and scope.may_suspend and not IN_ADAPTER.get())):
-        return
-    if scope.run.agent == (namespace, agent, branch):
-        if not scope.inside:
-            scope.run.used_outside_steps()
-    elif scope.run.workflow and not scope.run.has_ended:
-        pitfalls.used_other_agent_in_workflow(scope.run.workflow)
-
-
 def write_notes_beside(run: Run) -> None:
     """Store the notes beside a running step, since that may never end. Any thread may call this."""
 
@@ -454,3 +441,7 @@ class ResultOrder:
             if not released.done():
                 released.set_result(None)
             self._start()
+
+
+def record_use(namespace: str, agent: str, branch: str) -> None:
+    """Do nothing, since a replay is held if a read has changed its way."""

@@ -13,10 +13,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from tallystick._util.must_await import MustAwait
-from tallystick.errors import Invalid, TallystickError
+from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import ATTEMPTS, Backoff, GiveUp, RetryOn, RetryPolicy
-from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
+from tallystick.runs.step_function import StepFunction, Unfreezing, step_function
 from tallystick.runs.step_types import AfterOne, AfterSeveral, AsyncStep, Decorator, FilledFirst, PlainStep
 
 if TYPE_CHECKING:
@@ -76,8 +76,11 @@ def step(
 
     When a run continues (see `Agent.run`), a call with the same function and arguments returns its stored result, and
     a call that was interrupted runs again. If the code makes other calls than before, the run is held before it does
-    anything new. `identified_by`, `name` and `Agent.patched` declare such a change. Outside a run, a step stores
-    nothing, and you have to pass its `effect_key` or `state` yourself.
+    anything new. `identified_by`, `name` and `Agent.patched` declare such a change.
+
+    A call outside a run, or on a thread that the run doesn't know, raises `Invalid` (`OUTSIDE_RUN`). The attribute
+    `plain` is the function without its step, as in `draft.plain(text)`. It stores nothing, makes one attempt and takes
+    no permit, and you have to pass it `self`, `effect_key` or `state` yourself.
 
     A call that fails may have had its effect, so it is tried again only if the step has `effect_key`, `attempts`,
     `retry_on` or `backoff`. The run remembers the last error, so that code which has caught it takes the same path
@@ -260,7 +263,7 @@ def _decorated(
 def _wrap(decorated: StepFunction) -> Callable[..., Any]:
     called, done = _async_step(decorated) if decorated.is_async else _plain_step(decorated)
     wrapped = functools.wraps(decorated.function)(called)
-    vars(wrapped).update(done=done, _step=decorated)
+    vars(wrapped).update(done=done, plain=_plain(decorated), _step=decorated)
     if decorated.takes_key or decorated.takes_state:  # A framework would ask its model for these parameters.
         shown = vars(wrapped)["__signature__"] = decorated.accepts
         types = {name: each.annotation for name, each in shown.parameters.items()} | {"return": shown.return_annotation}
@@ -272,8 +275,7 @@ def _plain_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
     def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            with _outside_run(decorated, kwargs), Unfreezing():
-                return decorated.body(*args, **kwargs)
+            raise outside_run(decorated.label)
         try:
             return scope.run.call_from_thread(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
@@ -292,8 +294,7 @@ def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
     async def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            with _outside_run(decorated, kwargs), Unfreezing():
-                return await cast("Awaitable[object]", decorated.body(*args, **kwargs))
+            raise outside_run(decorated.label)
         try:
             return await scope.run.call_async(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
@@ -308,30 +309,39 @@ def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
     return call, done
 
 
+def _plain(decorated: StepFunction) -> Callable[..., Any]:
+    """Return the function without its step. It keeps the replacement of a test, and unwraps `GiveUp`."""
+
+    def call(*args: object, **kwargs: object) -> object:
+        with _giving_up(), Unfreezing():
+            return decorated.body(*args, **kwargs)
+
+    async def call_async(*args: object, **kwargs: object) -> object:
+        with _giving_up(), Unfreezing():
+            return await cast("Awaitable[object]", decorated.body(*args, **kwargs))
+
+    return functools.wraps(decorated.function)(call_async if decorated.is_async else call)
+
+
 @contextmanager
-def _outside_run(decorated: StepFunction, kwargs: dict[str, object]) -> Iterator[None]:
-    """Call the plain function within the block, since there is no run."""
-    if decorated.takes_key and EFFECT_KEY not in kwargs:
-        raise TypeError(
-            f"{decorated.label} gets its effect_key from a run: call it in the function of agent.run. "
-            "For a pool of threads, use agent.executor()"
-        )
-    if decorated.once_per or decorated.takes_state:
-        from tallystick.runs.threads import check_outside_run
-
-        check_outside_run(decorated.label)
-    elif decorated.retry.limit:
-        from tallystick.runs.threads import warn_if_unlimited
-
-        warn_if_unlimited(decorated.label)
+def _giving_up() -> Iterator[None]:
     try:
         yield
     except GiveUp as given_up:
         raise given_up.error from given_up.error.__cause__
 
 
+def outside_run(label: str) -> Invalid:
+    """Return the refusal of a step that no run could record."""
+    return Invalid(
+        f"step {label} is called outside a run, or on a thread that its run doesn't know, so nothing would store it",
+        reason=Reason.OUTSIDE_RUN,
+        metadata={"step": label},
+    )
+
+
 def _scope(decorated: StepFunction) -> Scope:
     scope = CURRENT.get()
     if scope is None:
-        raise RuntimeError(f"{decorated.label}.done() belongs in the function of agent.run")
+        raise outside_run(decorated.label)
     return scope

@@ -25,6 +25,9 @@ class PlainStep[**P, ResultT](Protocol):
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., ResultT]:
         """Return the method of an object."""
 
+    def plain(self, *args: P.args, **kwargs: P.kwargs) -> ResultT:
+        """Call the function once, and store nothing."""
+
     def done(self, *values: object) -> bool:
         """Return whether the step has happened for these values of `once_per`."""
 
@@ -37,6 +40,9 @@ class AsyncStep[**P, ResultT](Protocol):
 
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Coroutine[Any, Any, ResultT]]:
         """Return the method of an object."""
+
+    def plain(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, ResultT]:
+        """Call the function once, and store nothing."""
 
     def done(self, *values: object) -> Awaitable[bool]:
         """Return whether the step has happened for these values of `once_per`."""
@@ -70,6 +76,8 @@ if TYPE_CHECKING:
 
     class _Filled[FunctionT]:
         """Such a function as a step, whether it is plain or async."""
+
+        plain: FunctionT
 
         def __get__(self, instance: object, owner: type | None = None) -> FilledStep[FunctionT]: ...
         def done(self, *values: object) -> Any: ...

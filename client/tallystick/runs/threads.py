@@ -15,11 +15,9 @@ from types import TracebackType
 from typing import Any, Final, cast
 from weakref import WeakSet
 
-from tallystick._inspection.stacks import callers
 from tallystick._util.caller_thread import running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.lanes import LANE, Lane
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT
 
 _REMEDY: Final = "Use `agent.executor()` as the pool, or `asyncio.to_thread` in async code"
@@ -252,30 +250,6 @@ def watching_threads() -> Iterator[None]:
         yield
     finally:
         del _open_runs[run]
-
-
-def warn_if_unlimited(label: str) -> None:
-    """Warn about a limited step that is called outside any run. If one is open, this thread may have left it."""
-    remedy = _REMEDY if _open_runs else "To share that limit, call the step in a workflow"
-    warn_once(f"step {label} is called outside any run, where its limit doesn't apply. {remedy}")
-
-
-def check_outside_run(label: str) -> None:
-    """Check the call of a step that needs a run, since it has `once_per` or `state`, and is called outside of any.
-
-    Raises:
-        RuntimeError: this is a thread of a pool that a run has probably started.
-    """
-    problem = f"step {label} is called outside any run, where nothing is stored and it can happen twice"
-    if runs := list(_open_runs.values()):
-        is_new = any(threading.current_thread() not in threads for threads in runs)
-        is_in_pool = any(module == "concurrent.futures.thread" for module, _ in callers(0))
-        if is_new and is_in_pool:
-            raise RuntimeError(f"{problem}: this pool's threads are not part of the run. {_REMEDY}")
-        if is_new or is_in_pool:
-            warn_once(f"{problem}: this thread is not part of a run. {_REMEDY}")
-    elif (processes := sys.modules.get("multiprocessing")) is not None and processes.parent_process() is not None:
-        warn_once(f"{problem}: a run does not reach into other processes. Start the process from within a step")
 
 
 def end_of(job: Future[object]) -> asyncio.Future[object]:

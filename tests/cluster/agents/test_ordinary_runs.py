@@ -309,27 +309,6 @@ def test_a_child_with_a_client_of_its_own_is_remembered(agent, folder):
     assert world.effects == ["model call1"] * 2
 
 
-@pytest.mark.parametrize("use", ["read", "write"])
-@pytest.mark.parametrize("steps", ["before", "after", "none"])
-def test_using_the_own_agent_outside_steps_gets_one_warning_with_the_line(agent, run_warnings, use, steps):
-    @step
-    def inside(state):
-        agent.update({"inside": agent.get_state() == state})
-
-    def turn(agent):
-        if steps == "before":
-            inside()
-        world.client.agent("another").update({"n": 1})
-        for _ in range(2):
-            world.line = sys._getframe().f_lineno + 1
-            agent.get_state() if use == "read" else agent.append(tallystick.ops.set("/n", 1))
-        if steps == "after":
-            inside()
-
-    agent.run(turn)
-    assert [each.split()[0] for each in run_warnings()] == [f"{__file__}:{world.line}"] * (steps != "none")
-
-
 @dataclass
 class Report:
     customer: str

@@ -257,10 +257,10 @@ def test_a_report_outside_workflows_gets_no_warning(client, agent, caplog):
     with client.worker(lingering):
         run = agent.start(lingering)
         until_sync(lambda: effects)
-        tallystick.step(spend)()
+        spend()
         effects.append("spent")
         run.result(timeout_s=WITHIN_S)
-        report_on_thread("thread", "usage")
+        report_on_thread.plain("thread", "usage")
         agent.run(plain_run)
     assert "tallystick.usage" not in caplog.text
 

@@ -94,9 +94,9 @@ def test_a_blocking_workflow_takes_and_returns_objects_without_annotations(value
 async def test_replacements_nest_and_end_with_their_blocks():
     with replace_step(forecast, str.upper):
         with replace_step(forecast, str.lower):
-            assert await forecast("Oslo") == "oslo"
-        assert await forecast("Oslo") == "OSLO"
-    assert await forecast("Oslo") == "real"
+            assert await forecast.plain("Oslo") == "oslo"
+        assert await forecast.plain("Oslo") == "OSLO"
+    assert await forecast.plain("Oslo") == "real"
 
 
 @pytest.mark.parametrize(("step", "body"), [(print, print), (forecast, "rain"), (count_visit, AsyncMock())])

@@ -15,6 +15,7 @@ from tallystick.testing import SimCluster
 from tallystick.v1 import step_pb2
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.verify import verify
+from tests.support.beside_runs import beside_run
 
 GRACE_S = 8.0
 happened: list[str] = []
@@ -34,7 +35,7 @@ async def mail(text: str, *, effect_key: str) -> None:
 async def work(agent: Agent, text: str) -> None:
     await draft(text)
     if text != "large":  # a checkpoint keeps the payloads of its mutation
-        await agent.checkpoint(f"drafted-{text}", exist_ok=True)
+        await beside_run(agent.checkpoint(f"drafted-{text}", exist_ok=True))
     if "fails" in await agent.get_state():
         raise ConnectionError
     await mail(text)

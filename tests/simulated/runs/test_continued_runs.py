@@ -14,6 +14,7 @@ from tallystick.runs.questions import question_log
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import outside_runs
 from tallystick.testing import SimCluster
+from tests.support.beside_runs import beside_run
 
 pytestmark = pytest.mark.usefixtures("run_warnings")
 
@@ -121,7 +122,7 @@ def test_an_error_of_tallystick_in_a_step_is_remembered_too(world):
         except tallystick.NotFound as error:
             assert error.reason is tallystick.Reason.AGENT_NOT_FOUND  # noqa: PT017 - the program's own handler
             await world.do("stranger")
-        await world.client.agent("profile").update({"name": "Ann"})
+        await beside_run(world.client.agent("profile").update({"name": "Ann"}))
         world.kill()
 
     assert world.play(greet) == ["Killed", "ok"]
@@ -526,7 +527,7 @@ def test_each_customer_gets_the_voucher_that_was_made_for_them(world, order):
             for customer in customers[: 2 if world.execution == 1 else 3]:
                 await serve(customer)
         if order == "compacted" and world.execution == 1:
-            assert not (await agent.compact()).held
+            assert not (await beside_run(agent.compact())).held
         world.kill()
 
     made = {}

@@ -13,6 +13,7 @@ from tallystick import JSON, Agent, Client, Invalid, PayloadRef, ops
 from tallystick.runs import recorded_arguments, step_function
 from tallystick.runs.recorded_arguments import CALL
 from tallystick.testing import SimCluster
+from tests.support.beside_runs import beside_run
 
 
 @pytest.fixture(autouse=True)
@@ -119,7 +120,7 @@ def test_a_step_sees_every_other_write() -> None:
     async def scenario(client: Client) -> None:
         async def work(agent: Agent) -> None:
             await note("a")
-            await agent.append(ops.set("/own", 1))
+            await beside_run(agent.append(ops.set("/own", 1)))
             assert "'own': 1" in await note("b")
             await agent.step("by-name", lambda: None, change=ops.increment("/own"))
             assert "'own': 2" in await note("c")
@@ -127,7 +128,7 @@ def test_a_step_sees_every_other_write() -> None:
             assert "'x': {'y': 3}" in await note("d")
             editor = client.agent("a")
             async with editor.pause():
-                await editor.append(ops.set("/edited", 1))
+                await beside_run(editor.append(ops.set("/edited", 1)))
             assert "'edited': 1" in await note("e")
 
         await client.agent("a").run(work)

@@ -17,6 +17,7 @@ from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state import steps as stored_steps
 from tests.simulated.harness.lost_answers import lost_answer
 from tests.simulated.workflows.harness import happened, note, simulated
+from tests.support.beside_runs import beside_run
 
 
 @pytest.fixture(autouse=True)
@@ -292,7 +293,7 @@ async def test_the_arguments_of_a_keyed_step_go_with_its_begin(cluster, client, 
         await pay(1, amount)
         if between != "nothing" and amount == 10:
             writer = agent if between == "own append" else agent._editor(await agent.describe_lease())
-            await writer.append(ops.set("/n", 1))
+            await beside_run(writer.append(ops.set("/n", 1)))
         await pay(2, amount)
 
     sent = requests_of(client)

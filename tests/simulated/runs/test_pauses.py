@@ -13,6 +13,7 @@ import tallystick
 from tallystick import Agent, Client, Conflict, Invalid, StaleOwner, Unavailable, ops
 from tallystick.leases.lease import Lease
 from tallystick.testing import SimCluster
+from tests.support.beside_runs import beside_run
 
 
 def simulated(scenario: Callable[[Client, Agent], Awaitable[None]]) -> Callable[[], None]:
@@ -69,7 +70,7 @@ async def nested(agent: Agent) -> None:
 
 async def without_steps(agent: Agent) -> None:
     for _ in range(8):
-        await agent.append(ops.increment("/n"))
+        await beside_run(agent.append(ops.increment("/n")))
         await asyncio.sleep(2)
 
 

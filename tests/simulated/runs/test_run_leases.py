@@ -11,6 +11,7 @@ import pytest
 from tallystick import StaleOwner, Undecided, ops
 from tallystick.leases.lease import Lease
 from tests.simulated.harness.reads import run
+from tests.support.beside_runs import beside_run
 
 
 def test_the_runs_of_one_client_start_in_the_order_of_their_calls():
@@ -58,7 +59,7 @@ def test_a_run_that_lost_its_lease_does_not_take_it_from_the_one_that_continued(
 
     async def work(agent):
         await asyncio.sleep(10)
-        await agent.append(ops.increment("/n"))
+        await beside_run(agent.append(ops.increment("/n")))
 
     async def scenario(cluster, client):
         async with cluster.connect() as other:
@@ -74,7 +75,7 @@ def test_a_run_that_lost_its_lease_does_not_take_it_from_the_one_that_continued(
 
 async def count(agent):
     for _ in range(20):
-        await agent.append(ops.increment("/n"))
+        await beside_run(agent.append(ops.increment("/n")))
         await asyncio.sleep(1)
 
 

@@ -15,6 +15,7 @@ from tallystick.runs import step_function
 from tallystick.runs.agent_step import NOT_BEGUN
 from tallystick.runs.recorded_arguments import CALL
 from tallystick.testing import SimCluster
+from tests.support.beside_runs import beside_run
 
 TTL_S = 5.0
 
@@ -334,10 +335,10 @@ def test_a_lease_that_ran_out_is_acquired_again_unless_another_had_it() -> None:
                 if is_taken:
                     taker = other.agent("a")
                     async with taker.lease():
-                        await taker.append(ops.set("/n", 1))
-                await agent.append(ops.set("/n", 2))
+                        await beside_run(taker.append(ops.set("/n", 1)))
+                await beside_run(agent.append(ops.set("/n", 2)))
                 await agent.release_lease(agent.epoch)
-                await asyncio.gather(steps.draft("b"), steps.draft("c"), agent.append(ops.increment("/n")))
+                await asyncio.gather(steps.draft("b"), steps.draft("c"), beside_run(agent.append(ops.increment("/n"))))
 
             is_taken = False
             await client.agent("a").run(support)

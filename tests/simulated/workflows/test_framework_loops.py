@@ -3,7 +3,6 @@
 import asyncio
 import inspect
 import typing
-from functools import partial
 
 import pytest
 
@@ -91,15 +90,6 @@ def test_a_step_hides_the_parameters_that_a_run_fills():
     assert list(inspect.signature(book).parameters) == ["room"]
     assert typing.get_type_hints(book) == {"room": int, "return": str}
     assert "effect_key" in book.__wrapped__.__annotations__
-
-
-def test_a_named_step_still_gives_its_key_to_a_decorated_function():
-    async def scenario(client):
-        agent = client.agent("ann")
-        assert await agent.step("a", pay, 7) == (await agent.steps.get("a")).effect_key
-        assert await agent.step("b", partial(pay, 7)) == (await agent.steps.get("b")).effect_key
-
-    simulate(scenario)
 
 
 @pytest.mark.parametrize(

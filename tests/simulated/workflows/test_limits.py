@@ -289,7 +289,7 @@ async def test_a_plain_run_waits_in_place_and_holds_nothing_between_attempts(clu
 
     first, *later = await client.agent("a").run(plain)
     assert [round(each - first) for each in later] == [0, 5]
-    await alone("outside")
+    await alone.plain("outside")
     assert (happened, await permits(client)) == (["flaky", "between", "flaky", "outside"], [])
 
 
@@ -605,18 +605,16 @@ async def test_many_tasks_can_enter_blocks_in_a_fixed_order(cluster, client):
 
 
 @simulated()
-async def test_a_late_grant_and_a_step_outside_the_run_get_warnings(cluster, client, caplog):
+async def test_a_late_grant_gets_a_warning(cluster, client, caplog):
     warn_once.cache_clear()
     async with client.worker(requesting):
         run = await client.agent("a").start(requesting, replay_s=1)
         await has_status(run, "running")
         cluster.delay("a", "clients", 1.2, 1.1)
         await cluster.sleep(6)
-        await alone("outside", 0)
         cluster.heal()
         await run.result()
     assert "more than a second to arrive" in caplog.text
-    assert "its limit doesn't apply" in caplog.text
 
 
 @tallystick.step(limit=TOKENS)

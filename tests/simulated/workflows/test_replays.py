@@ -180,17 +180,6 @@ async def test_a_save_that_is_skipped_is_still_the_base_of_the_next_merge(cluste
     assert await client.agent("a").get_state() == {"kept": 1}
 
 
-@tallystick.workflow
-async def meddling(agent):
-    await agent.client.agent("other").append(ops.increment("/n", 1))
-
-
-@simulated()
-async def test_a_write_to_another_agent_outside_steps_is_warned_about(cluster, client, caplog):
-    await client.agent("a").run(meddling)
-    assert "workflow meddling reads or writes another agent" in caplog.text
-
-
 KEY = "AKIA" + "IOSFODNN7EXAMPLE"
 
 

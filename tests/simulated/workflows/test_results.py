@@ -17,6 +17,7 @@ from tests.simulated.workflows.harness import (
     note,
     simulated,
 )
+from tests.support.beside_runs import beside_run
 
 pytestmark = pytest.mark.slow
 
@@ -273,7 +274,7 @@ async def stay_awake():
 async def busy_lead(agent):
     children = await started(agent, [(0, 1), (0, "bad"), (5, "large"), (40, 3)])
     outcomes, _ = await asyncio.gather(agent.results(children, return_exceptions=True), stay_awake())
-    await agent.client.team("child/").delete()
+    await beside_run(agent.client.team("child/").delete())
     return [str(each)[:7] for each in outcomes]
 
 

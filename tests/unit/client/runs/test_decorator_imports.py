@@ -12,7 +12,7 @@ import sys, tallystick
 def draft(text):
     return text
 
-print(draft("plain"), *{"asyncio", "grpc", "google.protobuf"} & sys.modules.keys())
+print(draft.plain("plain"), *{"asyncio", "grpc", "google.protobuf"} & sys.modules.keys())
 """
 
 

@@ -1,12 +1,11 @@
 """Programs that would silently do the wrong thing in a run are refused, or get a warning."""
 
-import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tallystick import GiveUp, Invalid, Limit, step
+from tallystick import GiveUp, Invalid, Limit, Reason, step
 from tallystick.runs import step_function
 from tallystick.testing import run
 
@@ -78,48 +77,24 @@ def test_a_step_that_changes_its_object_or_an_argument_gets_one_warning(run_warn
     assert "Basket.load changed self.prices, its argument seen." in warning
 
 
-def test_a_step_that_happens_once_is_refused_in_a_pool_that_has_left_the_run(run_warnings):
+@pytest.mark.parametrize("options", [{}, {"name": "tell", "once_per": "order"}, {"limit": Limit("out", concurrency=1)}])
+def test_a_step_is_refused_outside_a_run_and_on_a_thread_that_has_left_it(options):
+    @step(**options)
+    def tell(order):
+        told.append(order)
+
+    def greet(agent, has_own_pool):
+        with agent.executor(1) if has_own_pool else ThreadPoolExecutor(1) as pool:
+            list(pool.map(tell, [1, 2]))
+
     told = []
-    notify = notifier("mail", told)
-
-    def greet(agent, make_pool):
-        with pools[make_pool](agent) as pool:
-            list(pool.map(notify, [1, 1]))
-
-    pools = {"plain": lambda _: ThreadPoolExecutor(1), "own": lambda agent: agent.executor(1)}
-    with pytest.raises(RuntimeError, match=r"agent\.executor\(\)"):
-        run(greet, "plain")
+    for call in (lambda: tell(1), lambda: tell.done(1), lambda: run(greet, has_own_pool=False)):
+        with pytest.raises(Invalid, match=Reason.OUTSIDE_RUN):
+            call()
     assert told == []
-    run(greet, make_pool="own")
-    with ThreadPoolExecutor(1) as pool:  # No run is open, so it is the plain function.
-        pool.submit(notify, 1).result()
-    assert (told, run_warnings()) == (["mail", "mail"], [])
-
-
-async def test_run_in_executor_is_refused_too():
-    async def greet(agent):
-        await asyncio.get_running_loop().run_in_executor(None, notifier("mail", []), 1)
-
-    with pytest.raises(RuntimeError, match=r"asyncio\.to_thread"):
-        await run(greet)
-
-
-@pytest.mark.parametrize("where", ["new thread", "old pool"])
-def test_other_threads_that_have_left_the_run_get_a_warning(run_warnings, where):
-    def greet(agent):
-        if where == "old pool":
-            pool.submit(notifier("mail", told), 1).result()
-        else:
-            thread = threading.Thread(target=notifier("mail", told), args=(1,))
-            thread.start()
-            thread.join()
-
-    told = []
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(int).result()
-        run(greet)
-    assert told == ["mail"]
-    assert "not part of a run" in run_warnings()[0]
+    run(greet, has_own_pool=True)
+    tell.plain(1)
+    assert told == [1, 2, 1]
 
 
 def test_a_generator_is_refused_as_the_function_of_a_run():
@@ -183,22 +158,12 @@ def test_the_caller_gets_the_error_of_giving_up_with_and_without_a_run():
         raise GiveUp(KeyError("no stock"))
 
     attempts = []
-    for call in (refuse, lambda: run(in_step), lambda: run(in_run)):
+    for call in (refuse.plain, lambda: run(in_step), lambda: run(in_run)):
         with pytest.raises(KeyError, match="no stock"):
             call()
     assert len(attempts) == 2
     with pytest.raises(TypeError, match="takes the exception"):
         GiveUp("no stock")
-
-
-def test_a_step_says_that_its_limit_does_not_apply_outside_a_run(run_warnings):
-    @step(limit=Limit("outside", concurrency=1))
-    def fetch():
-        return 7
-
-    assert fetch() == 7
-    (warning,) = run_warnings()
-    assert "its limit doesn't apply. To share that limit" in warning
 
 
 @pytest.mark.parametrize("value", [10**5000, "\ud800", threading.Lock()], ids=["integer", "surrogate", "lock"])

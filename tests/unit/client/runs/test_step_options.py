@@ -77,21 +77,18 @@ def test_a_call_is_what_the_function_gets() -> None:
     assert len(set(digests[:3])) == 1 and digests[3] != digests[0]
 
 
-async def test_outside_a_run_it_is_the_plain_function() -> None:
-    assert tallystick.step(send)(7, answer="yes") == "7:yes"
-    pay = tallystick.step(name="pay", once_per="ticket")(keyed)
-    assert pay(7, effect_key="k") == "k"
-    with pytest.raises(TypeError, match=r"agent\.executor"):
-        pay(7)
-    with pytest.raises(RuntimeError, match=r"agent\.run"):
-        pay.done(7)
+async def test_outside_a_run_only_the_plain_function_can_be_called() -> None:
+    assert tallystick.step(send).plain(7, answer="yes") == "7:yes"
+    assert tallystick.step(name="pay", once_per="ticket")(keyed).plain(7, effect_key="k") == "k"
 
     @tallystick.step
     async def later(text: str) -> str:
         """Waits."""
         return text
 
-    assert await later("a") == "a"
+    with pytest.raises(tallystick.Invalid, match=tallystick.Reason.OUTSIDE_RUN):
+        await later("a")
+    assert await later.plain("a") == "a"
     assert (later.__name__, later.__doc__) == ("later", "Waits.")  # type: ignore[attr-defined]
 
 
