@@ -74,6 +74,7 @@ class Reason(enum.StrEnum):
     QUESTION_NOT_FOUND = "QUESTION_NOT_FOUND"
     QUESTION_EXISTS = "QUESTION_EXISTS"
     QUESTION_ANSWERED = "QUESTION_ANSWERED"
+    QUESTION_NEEDS_TAG = "QUESTION_NEEDS_TAG"
     RUN_NOT_FOUND = "RUN_NOT_FOUND"
     RUN_CONFLICT = "RUN_CONFLICT"
     RUN_CIRCLE = "RUN_CIRCLE"
@@ -454,6 +455,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.GRAPH_NOT_DURABLE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.AGENT_BUSY: ErrorRule(
         Conflict, StatusCode.ABORTED, "Wait for that run, or start this one with another `if_busy`."
+    ),
+    Reason.QUESTION_NEEDS_TAG: ErrorRule(
+        Conflict, StatusCode.ABORTED, "List the questions, read this one, and pass its tag as `tag` or `--tag`."
     ),
     Reason.QUESTION_ANSWERED: ErrorRule(
         Conflict, StatusCode.ABORTED, "Do not retry: each question is answered once, and the first answer counts."

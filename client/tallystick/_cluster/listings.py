@@ -78,6 +78,14 @@ async def agent_pages(
         request.after = page.agents[-1].agent.agent
 
 
+async def ended_questions(calls: Calls, namespace: str, log: str, timeout_s: float | None) -> tuple[int, bool]:
+    """Return how many earlier questions a question's log has held, and whether another agent has used its id."""
+    request = state_pb2.ListAgentsRequest(namespace=namespace, prefix=log, limit=1, counts_ended=True)
+    request.options.CopyFrom(calls.session.read_options(consistency := Consistency.LINEARIZABLE))
+    page = await calls.read(lambda node: node.state.ListAgents, request, consistency=consistency, timeout_s=timeout_s)
+    return page.ended, page.has_ended_of_others
+
+
 def is_listed(name: str, prefix: str) -> bool:
     """Return whether a listing with this prefix shows an agent that has it."""
     return prefix.startswith(QUESTIONS) or not name.startswith(QUESTIONS)

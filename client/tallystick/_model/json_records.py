@@ -184,7 +184,9 @@ def step(found: Step) -> Record:
 
 def question(found: Question) -> Record:
     """Convert an open question."""
-    return {**fields(found, asked_unix_ms=None), "asked": clock(found.asked), "tag": found.tag}
+    record = fields(found, asked_unix_ms=None, problem=None, dropped_answers=None)
+    problem = {"problem": found.problem} if found.problem else {}
+    return {**record, "asked": clock(found.asked), "tag": found.tag, **problem}
 
 
 def run(info: RunInfo) -> Record:

@@ -41,6 +41,11 @@ def id_in_workflow(token: str, call: str) -> str:
     return id_prefix(token) + digest_of(call)[:_PART_CHARS]
 
 
+def is_generated(question_id: str, run: str) -> bool:
+    """Return whether a workflow's run has made up an id, which therefore never stands for another question."""
+    return run.startswith(f"run::{question_id[:_PART_CHARS]}") and len(question_id) >= 2 * _PART_CHARS
+
+
 def is_id_of_call(question_id: str, call_digest: str) -> bool:
     """Return whether a question has that id for the call whose name has this digest."""
     return question_id[_PART_CHARS:] == call_digest[:_PART_CHARS]

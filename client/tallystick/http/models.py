@@ -104,7 +104,7 @@ class NewMessage(_Body):
 class NewAnswer(_Body):
     """The answer to a question: true or false, or JSON that fits the question's `response_schema`.
 
-    Send the question's `tag`, so that the answer can't reach a later question with the same id. A `Policy` requires it.
+    Send the question's `tag`. It is required under a `Policy`, and if an earlier question has had the same id.
     """
 
     value: Any
@@ -245,6 +245,7 @@ class Question(TypedDict):
     response_schema: Any
     asked: Time
     tag: str
+    problem: NotRequired[str]
 
 
 class Output(TypedDict):

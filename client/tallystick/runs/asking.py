@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import replace
-from typing import Final, cast
+from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import id_in_workflow
-from tallystick.errors import NotFound
 from tallystick.runs.call import Call
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
-from tallystick.runs.notes import ASKED, WAIT
+from tallystick.runs.notes import ASKED, BEGUN, WAIT
 from tallystick.runs.origin import NO_SCOPE, Origin
-from tallystick.runs.questions import Question, Questions, of_program
+from tallystick.runs.questions import CheckType, Question, Questions, of_program
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller, outside_runs
-from tallystick.runs.tool_questions import unshared_id
+from tallystick.runs.tool_questions import unshared_id, with_suffix
 
-type WaitForAnswer = Callable[[Call, Question, float | None], Awaitable[JSON]]
+type WaitForAnswer = Callable[[Call, Question, float | None, CheckType], Awaitable[JSON]]
 """Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
 
 _ID_CHARS: Final = 10
@@ -57,70 +56,83 @@ class Asking:
     ) -> None:
         self.people, self.has_asked, self.own_ids = people, False, set[str]()
         self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
-        self._expired: dict[str, None] = {}
-        """The ids of a workflow's questions whose last waits have timed out, the oldest first."""
-        self._last_digests: dict[str, str] = {}
-        """By an id that the code has chosen, the last question that was answered under it."""
+        self._unanswered: dict[str, Question] = {}
+        """By digest, the questions whose last waits have timed out or lost a race, the oldest first."""
 
     @property
     def has_ever_had_own_ids(self) -> bool:
         """Whether this execution of a workflow or an earlier one has chosen an id."""
         return bool(self.own_ids) or self._replay.notes.get(ASKED, _OWN_IDS_KEY) is not None
 
-    async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
-        """Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer."""
+    async def ask(
+        self,
+        caller: Caller,
+        value: JSON,
+        schema: JSON,
+        timeout_s: float | None,
+        own_id: str | None,
+        check_type: CheckType = None,
+    ) -> JSON:
+        """Equal questions are counted, as calls are. Only after a poll does the next one wait for the same answer."""
         if own_id is not None:
             self.own_ids.add(own_id)
-        own_id = own_id and unshared_id(caller.scope, own_id)
+        own_id, notes = own_id and unshared_id(caller.scope, own_id), self._replay.notes
+        digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
+        earlier = self._unanswered.pop(digest, None)
 
         async def make(call: Call) -> JSON:
-            question = self._question(call.name, value, schema)
-            if not caller.scope.asks_for_framework:
-                question = of_program(question)
-            if call.own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse ids.
-                question = replace(question, id=call.own_id, run=question.run if self._token else "")
-                if self._token and self._replay.notes.get(ASKED, _OWN_IDS_KEY) is None:
-                    self._replay.notes.add(ASKED, _OWN_IDS_KEY, {"id": call.own_id})  # The wait stores it first.
+            question = self._question_of(call, value, schema)
+            if own_id is not None and self._token and notes.get(ASKED, _OWN_IDS_KEY) is None:
+                notes.add(ASKED, _OWN_IDS_KEY, {"id": own_id})  # The wait stores it first.
+            if (timeout_s or call.contestants) and not (call.is_poll or notes.get(BEGUN, _last_wait_key(call))):
+                notes.add(BEGUN, _last_wait_key(call), {"is_last_wait": True})
+            if earlier and earlier.id != question.id and self.people:
+                await notes.write()  # No later execution may wait for the earlier one.
+                await self._warn_if_answered(earlier)
+                await self.people.withdraw_same(earlier)
             left_s = timeout_s if self._token else await self._time_left_s(call, timeout_s)
-            return await self._replay.keep(call, await self._wait(call, question, left_s))
+            answer = await self._wait(call, question, left_s, check_type)
+            return await self._replay.store(call, returning(answer), may_defer=bool(question.run))
 
-        digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
         call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
-        if not self._token:
-            return await self._replay.call(call, make)
         try:
             answer = await self._replay.call(call, make)
-        except TimeoutError:
-            self._expired[self._id_of(call)] = None
+        except (TimeoutError, asyncio.CancelledError) as error:
+            if call.key and (isinstance(error, TimeoutError) or call.has_lost):
+                self._unanswered[digest] = self._question_of(call, value, schema)
+                if notes.get(BEGUN, _last_wait_key(call)):  # After a wait of an earlier release, the next one joins it.
+                    caller.scope.open_questions.pop(call.digest, None)
             raise
-        self._expired.pop(self._id_of(call), None)
-        if own_id:
-            self._warn_if_reused(call, own_id)
+        if own_id is not None and not self._token and self.people:  # It outlives its run only until it has counted.
+            with outside_runs():
+                if await self.people.is_answered(question := self._question_of(call, value, schema)):
+                    await self.people.withdraw_same(question)
         return answer
 
     async def warn_of_late_answers(self) -> None:
         """At a workflow's end, log the questions that have got an answer after the code had stopped waiting."""
-        for question_id in [*self._expired][-_LATE_QUESTIONS:] if self.people else ():
-            with outside_runs(), suppress(TimeoutError, NotFound):
-                await cast("Questions", self.people).wait(self._agent[1], question_id, 0)
-                logger.warning(
-                    "question %s of agent %s was answered after its timeout, and the run hasn't used that answer. "
-                    "Check whether it has done what that person wanted. To wait longer, ask the same question again",
-                    question_id,
-                    self._agent[1],
-                )
+        with outside_runs():
+            for question in [*self._unanswered.values()][-_LATE_QUESTIONS:]:
+                await self._warn_if_answered(question)
 
-    def _id_of(self, call: Call) -> str:
-        return call.own_id or id_in_workflow(self._token, call.name)
+    async def _warn_if_answered(self, question: Question) -> None:
+        if self.people and await self.people.is_answered(question):
+            text = "question %s of agent %s was answered after the run had stopped waiting, so that answer isn't used"
+            logger.warning(text, question.id, question.agent)
 
-    def _warn_if_reused(self, call: Call, own_id: str) -> None:
-        is_same_question = self._last_digests.get(own_id) == call.digest
-        self._last_digests[own_id] = call.digest
-        if is_same_question and call.count > 1:
-            self._replay.notes.warn(
-                "a workflow has asked the same question under the same id again, so one answer has counted twice. If "
-                "each item of a loop needs its own answer, put the item into the question, or leave out the id"
-            )
+    def _question_of(self, call: Call, value: JSON, schema: JSON) -> Question:
+        """Of the equal questions with an id of the code's choice, only the run's first one gets that id as it is."""
+        question = self._question(call.name, value, schema)
+        if not call.caller.scope.asks_for_framework:
+            question = of_program(question)
+        if call.own_id is None:
+            return question
+        notes, key, owner = self._replay.notes, digest_of([ASK, call.own_id, value, schema]), digest_of(call.name)
+        first = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"first_owner": owner})  # A replay may skip that call.
+        if call.count > 1 or first.value["first_owner"] != owner:
+            return replace(question, id=with_suffix(call.own_id, owner))
+        # It can outlive a plain run, but no workflow, where models and loops reuse ids.
+        return replace(question, id=call.own_id, run=question.run if self._token else "")
 
     async def has_happened(self, call: Call, attempt: str, why: str) -> JSON:
         """Ask whether the effect of a step has happened, once for each attempt whose outcome is unknown."""
@@ -130,7 +142,7 @@ class Asking:
             return found.result
         effect = call.label if call.once_per is None else call.name.removeprefix(ONCE)
         question = self._question(name, f"Did {effect} happen? {why}", None)
-        answer = await self._wait(call, question, None)
+        answer = await self._wait(call, question, None, None)
         cause = replace(Origin.of(call.cause), outer=NO_SCOPE, effect="").cause
         return await replay.log.step(name, returning(answer), repeats=True, cause=cause)
 
@@ -152,3 +164,7 @@ class Asking:
             return timeout_s
         waited_s: float = max(0, now_ms - wait.value["since_unix_ms"]) / 1000
         return max(0.0, timeout_s - waited_s)
+
+
+def _last_wait_key(call: Call) -> str:
+    return digest_of([ASK, "last wait", call.key])

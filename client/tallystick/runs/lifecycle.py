@@ -67,7 +67,7 @@ from tallystick.v1 import lease_pb2
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
-    from tallystick.runs.questions import Questions
+    from tallystick.runs.questions import CheckType, Questions
 
 logger = logging.getLogger(__name__)
 
@@ -420,16 +420,17 @@ class Runs:
         question_id: str | None,
         response_schema: Mapping[str, JSONLike] | type | None,
         timeout_s: float | None,
+        check_type: CheckType = None,
     ) -> JSON:
         """Ask a person. See `Agent.ask`."""
         value, schema = decode(encode_object(question)), schema_of(response_schema)
         scope, agent = CURRENT.get(), self._agent
         if scope is not None and scope.run.agent == self._key and (question_id is None or not scope.run.has_ended):
-            return await scope.run.ask(scope, value, schema, timeout_s, question_id)
+            return await scope.run.ask(scope, value, schema, timeout_s, question_id, check_type)
         if question_id is None:
             raise Invalid("outside a run of this agent, a question needs an id", metadata={"field": "id"})
         asked = Question(question_id, agent.name, agent.branch, "", value, schema, self._environment.unix_ms())
-        return await self._questions.ask(of_program(asked), timeout_s)
+        return await self._questions.ask(of_program(asked), timeout_s, check_type)
 
 
 async def check_no_plain_run(

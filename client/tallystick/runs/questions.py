@@ -11,16 +11,15 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-import math
 import shlex
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
-from tallystick._cluster.listings import agent_pages
+from tallystick._cluster.listings import agent_pages, ended_questions
 from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
@@ -28,7 +27,7 @@ from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.log import Consistency, Mutation, Operation, Revision, Snapshot
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
-from tallystick._model.question_names import YES_AND_NO, is_hold
+from tallystick._model.question_names import YES_AND_NO, is_generated, is_hold
 from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
@@ -45,10 +44,14 @@ if TYPE_CHECKING:
 
     from tallystick.agents.agent import Agent
 
+type CheckType = Callable[[JSON], object] | None
+"""Raises `Invalid` (`SCHEMA_VIOLATION`) for an answer that the asking code can't use, although it fits the schema."""
+
 QUESTION_BYTES: Final = 256 * 1024
 """Maximum size of a question with its schema, as JSON text. An answer has the same limit."""
 
 _TRUTH_VALUES: Final = {"yes": "true", "no": "false"}
+_NO_AS_TEXT: Final = frozenset({"no", "n", "false"})
 _REGEX_BYTES: Final = 1024 * 1024
 
 BEFORE_RETRY: Final = "The call had other arguments before the run was retried, and has no result"
@@ -60,6 +63,7 @@ ID_CHARS: Final = 150
 _QUESTION: Final = "question"
 _ANSWER: Final = "answer"
 _OF_PROGRAM: Final = "is_of_program"
+_OF_DROPPED: Final = ("problem", "dropped_answers")
 _REPEAT_ANSWER: Final = f"{WITH_PINNED_KEY} `NotFound` then means that the question has ended, perhaps by this answer."
 _LAST_UNIX_MS: Final = 253_370_764_800_000  # the year 9999, the last one of `datetime`
 
@@ -90,6 +94,8 @@ class Question:
         value: the question: a text, or other JSON.
         response_schema: JSON Schema of the answer; None: yes or no (`True` or `False`).
         asked_unix_ms: when it was asked, by the clock of the asking program.
+        problem: why the last answer was dropped, or "". Only the asking program can run the validators of a type.
+        dropped_answers: how many answers it has dropped. The question then stays open, and keeps its tag.
     """
 
     id: str
@@ -99,6 +105,8 @@ class Question:
     value: JSON
     response_schema: JSON = None
     asked_unix_ms: int = 0
+    problem: str = field(default="", compare=False, repr=False)
+    dropped_answers: int = field(default=0, compare=False, repr=False)
 
     @property
     def asked(self) -> datetime:
@@ -142,8 +150,8 @@ class Question:
         return self.to_json() | {"asked_unix_ms": 0} == other.to_json() | {"asked_unix_ms": 0}
 
     def to_json(self) -> dict[str, JSON]:
-        """Return the question as it is stored."""
-        return {name: getattr(self, name) for name in self.__dataclass_fields__}
+        """Return the question as it is first stored."""
+        return {name: getattr(self, name) for name in self.__dataclass_fields__ if name not in _OF_DROPPED}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Question:
@@ -168,8 +176,9 @@ def of_program(question: Question) -> Question:
 
 
 def _stored_form(question: Question) -> dict[str, JSON]:
-    """The mark isn't part of `to_json`, so it changes neither the tag nor whether two questions are the same."""
-    return question.to_json() | ({_OF_PROGRAM: True} if isinstance(question, _OwnQuestion) else {})
+    """The marks aren't part of `to_json`, so they change neither the tag nor whether two questions are the same."""
+    marks = {_OF_PROGRAM: isinstance(question, _OwnQuestion), **{name: getattr(question, name) for name in _OF_DROPPED}}
+    return question.to_json() | {name: mark for name, mark in marks.items() if mark}
 
 
 def is_asked_by_tallystick(question: Question) -> bool:
@@ -221,6 +230,13 @@ def check_answer(question: Question, answer: object) -> JSON:
         if not isinstance(value, bool):
             raise _unfit(question, "it must be yes or no (True or False)")
         return value
+    is_untyped = isinstance(schema, dict) and schema.keys() <= {YES_AND_NO}
+    if is_untyped and isinstance(value, str) and value.strip().rstrip(".!").lower() in _NO_AS_TEXT:
+        raise _unfit(
+            question,
+            "it has no type, and Python counts this text as true",
+            "To decline, answer `false`. Code that wants a text has to ask with `response_schema=str`.",
+        )
     validator = schema_validator(question.response_schema)
     if validator is None:
         raise Invalid("the answer cannot be checked: install jsonschema-rs", metadata={"question": question.id})
@@ -236,12 +252,14 @@ def check_answer(question: Question, answer: object) -> JSON:
     return value
 
 
-def _unfit(question: Question, why: str) -> Invalid:
+def _unfit(
+    question: Question, why: str, advice: str = "Give an answer that fits the question's `response_schema`."
+) -> Invalid:
     return Invalid(
         f"the answer does not fit question {question.id!r}: {why}",
         reason=Reason.SCHEMA_VIOLATION,
         metadata={"question": question.id},
-        advice="" if question.response_schema is None else "Give an answer that fits the question's `response_schema`.",
+        advice="" if question.response_schema is None else advice,
     )
 
 
@@ -274,10 +292,10 @@ class Questions:
         self._agent = agent
         self.storing: Callable[[Question], AbstractAsyncContextManager[object]] = nullcontext
 
-    async def ask(self, question: Question, timeout_s: float | None) -> JSON:
+    async def ask(self, question: Question, timeout_s: float | None, check_type: CheckType = None) -> JSON:
         """Return the answer to a question. The log has the command that answers it.
 
-        Nodes don't check answers. If a client has written one that does not fit, the question is asked again.
+        Nodes don't check answers. One that doesn't fit is dropped, and the question is open again.
 
         Raises:
             TimeoutError: there is no answer in time.
@@ -285,14 +303,12 @@ class Questions:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         answer = await self._store_and_wait(question, timeout_s)
-        while not fits(question, answer):
-            logger.warning(
-                "the answer to question %s of agent %s does not fit, and is dropped", question.id, question.agent
-            )
-            await self.withdraw(question.agent, question_id=question.id)
-            waited_s = loop.time() - began_s
-            again = replace(question, asked_unix_ms=question.asked_unix_ms + math.ceil(waited_s * 1000))
-            answer = await self._store_and_wait(again, timeout_s and max(0.0, timeout_s - waited_s))
+        while problem := why_unfit(question, answer, check_type):
+            logger.warning("an answer to question %s of agent %s is dropped: %s", question.id, question.agent, problem)
+            stored = await self.get(question.agent, question.id)
+            await self.withdraw_same(question)
+            again = replace(stored, problem=problem, dropped_answers=stored.dropped_answers + 1)
+            answer = await self._store_and_wait(again, timeout_s and max(0.0, timeout_s - (loop.time() - began_s)))
         return answer
 
     async def answer(
@@ -313,7 +329,7 @@ class Questions:
             own_key: a key that the caller has chosen. It can't say which question is meant if an id is used again.
             tags: answer only if each of these is None or the tag of the question.
         """
-        call = ("answer", self._namespace, question_id)
+        call, tags = ("answer", self._namespace, question_id), [*tags]
         pin = pin_in(idempotency_key, *call) if idempotency_key else ""
         names = [name async for name in self._names(agent, timeout_s) if _id_in(name) == question_id]
         if len(names) > 1:
@@ -332,6 +348,10 @@ class Questions:
         pinned, _, key = pin.partition(".")
         if {*tags, pinned or None} - {None, asked}:  # The nodes forget a key with the log of its question.
             raise _replaced(question_id)
+        if not (is_answered or pinned or any(tags) or is_generated(question_id, question.run)):
+            ended, of_others = await ended_questions(self._calls, self._namespace, names[0], timeout_s)
+            if ended > question.dropped_answers or (of_others and agent is None):
+                raise _needs_tag(question_id)
         if pin or own_key or not is_answered:
             answering = ops.set(f"/{_ANSWER}", check_answer(question, answer))
             if shape := sent_shape(answer):  # Redacting the text later would drop the shape.
@@ -385,7 +405,7 @@ class Questions:
             listed = await self._open(agent, timeout_s, prefix=prefix, holds=holds)
             for question in listed:
                 yield question
-            known = {(question.key, question.asked_unix_ms) for question in listed}  # It may be asked again.
+            known = {(each.key, each.asked_unix_ms, each.dropped_answers) for each in listed}  # It may be asked again.
             request = state_pb2.WatchRequest(namespace=self._namespace, agent_prefix=prefix_of_questions(agent))
             with suppress(Compacted):  # the watch was behind: list them again
                 async with aclosing(watch(self._calls, request, revision, timeout_s)) as events:
@@ -393,7 +413,8 @@ class Questions:
                         asked = _question_in(event) if isinstance(event, MutationEvent) else None
                         if asked is None or (is_hold(asked.id) and not holds):
                             continue
-                        if asked.agent.startswith(prefix) and (asked.key, asked.asked_unix_ms) not in known:
+                        is_new = (asked.key, asked.asked_unix_ms, asked.dropped_answers) not in known
+                        if is_new and asked.agent.startswith(prefix):
                             yield asked
 
     async def withdraw(
@@ -426,6 +447,20 @@ class Questions:
             pass
         return True
 
+    async def withdraw_same(self, question: Question) -> None:
+        """End a question, unless another one has taken its id."""
+        log = self._agent(question_log(question.agent, question.id))
+        with suppress(NotFound):
+            if (await self._read(log, question.id))[0].is_same(self._as_stored(question)):
+                await log.delete()
+
+    async def is_answered(self, question: Question) -> bool:
+        """Return whether a question is stored with an answer."""
+        with suppress(NotFound):
+            stored, is_answered = await self._read(self._agent(question_log(question.agent, question.id)), question.id)
+            return is_answered and stored.is_same(self._as_stored(question))
+        return False
+
     async def withdraw_of_other_run(self, question: Question) -> None:
         """End the question that an earlier run has left behind with the id of this one, if there is one."""
         log = self._agent(question_log(question.agent, question.id))
@@ -447,7 +482,7 @@ class Questions:
     async def _store_and_wait(self, question: Question, timeout_s: float | None) -> JSON:
         stored, is_answered = await self.store(question)
         if not is_answered:
-            logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(stored))
+            logger.info("agent %s has a question; answer it with: %s", question.agent, self._command(stored))
         try:
             return await self.wait(question.agent, question.id, timeout_s)
         except TimeoutError:
@@ -644,8 +679,9 @@ def _question_of(stored: JSON) -> Question | None:
     asked = stored.get("asked_unix_ms", 0)
     if type(asked) is not int or not 0 <= asked < _LAST_UNIX_MS:
         return None
-    has_names = all(isinstance(stored.get(field), str) for field in ("id", "agent", "branch", "run"))
-    return Question.from_json(stored) if has_names else None
+    has_names = all(isinstance(stored.get(name), str) for name in ("id", "agent", "branch", "run"))
+    has_marks = isinstance(stored.get("problem", ""), str) and type(stored.get("dropped_answers", 0)) is int
+    return Question.from_json(stored) if has_names and has_marks else None
 
 
 def _id_in(log_name: str) -> str:
@@ -669,10 +705,26 @@ def _replaced(question_id: str) -> NotFound:
     )
 
 
-def fits(question: Question, answer: JSON) -> bool:
-    """Return False if the schema of a question refuses an answer."""
+def _needs_tag(question_id: str) -> Conflict:
+    return Conflict(
+        f"an earlier question has had the id {question_id!r} too, so an answer without a tag may be meant for that one",
+        reason=Reason.QUESTION_NEEDS_TAG,
+        metadata={"question": question_id},
+    )
+
+
+def why_unfit(question: Question, answer: JSON, check_type: CheckType = None) -> str:
+    """Return why the schema or the type of a question refuses an answer, without quoting it; "" if it fits."""
     try:
         check_answer(question, answer)
     except Invalid as error:
-        return error.reason is not Reason.SCHEMA_VIOLATION  # Without the library for schemas, it cannot be checked.
-    return True
+        if error.reason is Reason.SCHEMA_VIOLATION:  # Without the library for schemas, it can't be checked.
+            return "it does not fit the question's `response_schema`"
+    try:
+        if check_type:
+            check_type(answer)
+    except Invalid as error:
+        if error.reason is not Reason.SCHEMA_VIOLATION:
+            raise
+        return error.message.partition(". ")[0]
+    return ""

@@ -39,6 +39,7 @@ from tallystick.runs.lanes import start_in_given_order
 from tallystick.runs.lookalikes import has_objects
 from tallystick.runs.once_per import OnceSteps
 from tallystick.runs.origin import argument_digests
+from tallystick.runs.questions import CheckType
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
@@ -368,7 +369,13 @@ class Run:
         return await on_loop(self.loop, lambda: self.replay.call(call, make))
 
     async def ask(
-        self, scope: Scope, value: JSON, response_schema: JSON, timeout_s: float | None, question_id: str | None = None
+        self,
+        scope: Scope,
+        value: JSON,
+        response_schema: JSON,
+        timeout_s: float | None,
+        question_id: str | None = None,
+        check_type: CheckType = None,
     ) -> JSON:
         """Ask a person, or return the answer if there is one."""
         self.check_running()
@@ -376,7 +383,7 @@ class Run:
             for each in scope.chain:
                 if each.clock and each.clock.stops_for_questions:  # It starts again, as it would after a suspension.
                     stack.enter_context(each.clock.stopped(restarts=True))
-            return await self.asking.ask(scope.caller(), value, response_schema, timeout_s, question_id)
+            return await self.asking.ask(scope.caller(), value, response_schema, timeout_s, question_id, check_type)
 
     # Checks of the code
 

@@ -7,7 +7,6 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick.runs.identity import ASK
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.questions import ID_CHARS
 from tallystick.runs.scope import Scope
 
@@ -22,7 +21,6 @@ def unshared_id(scope: Scope, own_id: str) -> str:
     first = notes.get(BEGUN, key) or notes.add(BEGUN, key, {"first_owner": owner.id})  # A replay may skip that call.
     if first.value["first_owner"] == owner.id:
         return own_id
-    warn_once("several tool calls ask with one id, so the later ids get a suffix. Find them with client.questions()")
     return with_suffix(own_id, digest_of([owner.id, own_id]))
 
 

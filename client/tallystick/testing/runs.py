@@ -250,7 +250,7 @@ class _Answers:
     def __init__(self, answers: Answers) -> None:
         self._answers = answers
 
-    async def answer(self, _call: Call, question: Question, _timeout_s: float | None) -> JSON:
+    async def answer(self, _call: Call, question: Question, _timeout_s: float | None, _check: object) -> JSON:
         value = check_answer(question, answer := self._find(question))
         return with_shape(value, sent_shape(answer))
 

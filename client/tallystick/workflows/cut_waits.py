@@ -94,7 +94,7 @@ class CutWaits:
         try:
             chain = call.caller.scope.chain
             if call.is_question and any(each in self._followed for each in chain):
-                # A question that loses a race by itself stays open for the next equal one.
+                # A question that loses a race by itself stays open until the next equal one replaces it.
                 races = [each.race for scope in chain[:-1] for each in contestants_in(scope)]
                 races = [each for each in races if not self._notes.get(WINNER, each)]
                 steps, is_cleanup = [each.id for each in chain], self._cancellation.is_delivered

@@ -15,13 +15,13 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import asked_key
-from tallystick.errors import Invalid, NotFound
+from tallystick.errors import NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.identity import NOTE, RECEIVE, SLEEP, call_name
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
-from tallystick.runs.questions import Question, Questions, check_answer, id_in_use
+from tallystick.runs.questions import CheckType, Question, Questions, id_in_use, why_unfit
 from tallystick.runs.races.contestants import Received, record_received, take_turn
 from tallystick.runs.retry import mark_final
 from tallystick.runs.run import Run
@@ -211,7 +211,7 @@ class Waits:
             message = read(message, partial(scope.first_defaults, name, counts=False))
         return message
 
-    async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
+    async def answer(self, call: Call, question: Question, timeout_s: float | None, check_type: CheckType) -> JSON:
         """Ask a question unless an earlier execution has, and return its answer."""
         if timeout_s is not None and timeout_s > LONGEST_S:
             timeout_s = None
@@ -223,7 +223,7 @@ class Waits:
         if may_share_id := bool(self._run.asking.own_ids) and call.is_question and not call.has_lost:
             await self._free_id(call, question)
         async with self.cuts.asking(call, question.id, self._asked_key(question)):
-            answer = await self._answer(call, wait, question, timeout_s, suspends=suspends)
+            answer = await self._answer(call, wait, question, check_type, suspends=suspends)
         if may_share_id and await self._people.has_other_of_run(question):
             raise id_in_use(question)
         if wait.until_unix_ms and await self.is_late(wait, await self._people.answered_unix_ms(question)):
@@ -244,30 +244,30 @@ class Waits:
         return asked_key(question.id, self._stored.retries)
 
     async def _answer(
-        self, call: Call, wait: Wait, question: Question, timeout_s: float | None, *, suspends: bool
+        self, call: Call, wait: Wait, question: Question, check_type: CheckType, *, suspends: bool
     ) -> JSON:
         notes, key = self._replay.notes, self._asked_key(question)
-        if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
-            if self._run.asking.own_ids:
-                await self._people.withdraw_of_other_run(question)
-            with suppress(TimeoutError):
-                return await self._people.ask(question, 0)
-            call.is_noted = call.is_question
-            notes.add(ASKED, key, {"id": question.id, **call.record} if call.is_question else {})
-        if suspends:
-            self._suspension.press()
-            if notes.get(ASKED, _poll_key(question.id)) is None:
-                notes.add(ASKED, _poll_key(question.id), {"id": question.id})
-        await notes.write()
-        await self.waiting(wait, lambda: self._people.wait(question.agent, question.id, None))
-        try:
-            answer = await self._people.wait(question.agent, question.id, 0)
-        except TimeoutError:
-            raise unanswered(question.id) from None
-        with suppress(Invalid):
-            check_answer(question, answer)
-            return answer
-        return await self._people.ask(question, timeout_s)  # That drops an answer which doesn't fit.
+        while True:  # Each further round needs another answer that doesn't fit.
+            if (asked := notes.get(ASKED, key)) is None:  # Otherwise a question that is missing has been withdrawn.
+                if self._run.asking.own_ids:
+                    await self._people.withdraw_of_other_run(question)
+                with suppress(TimeoutError):
+                    return await self._people.ask(question, 0, check_type)
+                call.is_noted = call.is_question
+                asked = notes.add(ASKED, key, {"id": question.id, **call.record} if call.is_question else {})
+            if suspends:
+                self._suspension.press()
+                if notes.get(ASKED, _poll_key(question.id)) is None:
+                    notes.add(ASKED, _poll_key(question.id), {"id": question.id})
+            await notes.write()
+            await self.waiting(wait, lambda: self._people.wait(question.agent, question.id, None))
+            try:
+                answer = await self._people.wait(question.agent, question.id, 0)
+            except TimeoutError:
+                raise unanswered(question.id) from None
+            if not why_unfit(question, answer, check_type):
+                return answer
+            await notes.forget([asked])  # The question is missing for a moment while that answer is dropped.
 
     async def _own_run(self) -> workflow_pb2.RunResponse:
         return await self._store.get(self._stored.agent, self._stored.id, is_brief=True)

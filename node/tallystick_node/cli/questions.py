@@ -14,7 +14,7 @@ from tallystick import JSON, Client, Invalid, Question
 from tallystick._model import json_records
 from tallystick._model.question_names import YES_AND_NO
 from tallystick._util.printable import one_line
-from tallystick.runs.questions import check_answer, fits
+from tallystick.runs.questions import check_answer, why_unfit
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
 
@@ -52,7 +52,7 @@ def _show(found: Sequence[Question], *, has_head: bool = True) -> None:
             cell(each.id),
             cell(each.agent),
             time_cell(each.asked),
-            *map(cell, (_text(each.value), _accepts(each), each.tag)),
+            *map(cell, (_text(each.value), _accepts(each) + _problem(each), each.tag)),
         ]
         for each in found
     ]
@@ -63,6 +63,10 @@ def _show(found: Sequence[Question], *, has_head: bool = True) -> None:
 
 def _text(value: JSON) -> str:
     return value if isinstance(value, str) else compact_json(value, _WIDTH)
+
+
+def _problem(question: Question) -> str:
+    return f"; the last answer was dropped: {question.problem}" if question.problem else ""
 
 
 def _accepts(question: Question) -> str:
@@ -79,14 +83,14 @@ def _accepts(question: Question) -> str:
 @click.option(
     "--agent", metavar="AGENT", shell_complete=complete_agent, help="The agent that asks, if several use this id."
 )
-@click.option("--tag", metavar="TAG", help="Answer only the question with this tag, and no later one with its id.")
+@click.option("--tag", metavar="TAG", help="The tag of the question. It is required if an earlier one had the same ID.")
 @connection_options
 def answer(connection: Connection, question: str, value: str, agent: str | None, tag: str | None) -> None:
     """Answer an open question of an agent.
 
     `tallystick questions` shows the ID of each question and which answers it accepts. For a yes-or-no question, VALUE
-    is `yes` or `no`. For any other question, it is text or JSON. Answer a LangGraph interrupt outside `run_graph`
-    with `true` or `false`, because `no` would arrive as text.
+    is `yes` or `no`. For any other question, it is text or JSON. If an earlier question has had the same ID, pass
+    the tag that is listed with the new one.
 
     \b
     Examples:
@@ -119,19 +123,16 @@ async def _value(client: Client, question_id: str, text: str, agent: str | None)
             return text if is_yes is None else is_yes
         if is_yes is not None and isinstance(schema, dict) and YES_AND_NO in schema:
             return is_yes
-        takes_text = fits(question, text)
-        takes_anything = takes_text and fits(question, [])  # So it asks neither for a truth value nor for a decimal.
+        takes_text = not why_unfit(question, text)
+        takes_anything = not (why_unfit(question, "") or why_unfit(question, []))  # So it asks for no truth value.
         with suppress(ValueError, Invalid):
             value: JSON = json.loads(text)
             if isinstance(value, float) and takes_text and not takes_anything and Decimal(text) != Decimal(str(value)):
                 return text  # A float would lose digits.
-            if isinstance(value, dict | list) and not takes_text:
-                return value  # If it doesn't fit, the error names the field.
+            if (isinstance(value, dict | list) and not takes_text) or (isinstance(value, str) and takes_anything):
+                return value  # If it doesn't fit, the error says why.
             return check_answer(question, value)
-        if is_yes is not None and fits(question, is_yes) and not takes_anything:
+        if is_yes is not None and not (why_unfit(question, is_yes) or takes_anything):
             return is_yes
-        if is_yes is False and schema == {}:
-            warning = f"warning: the agent gets the text {text!r}, which Python counts as true. Only `false` is false."
-            click.echo(warning, err=True)
         return text
     return _YES_NO.get(text.lower(), text)

@@ -164,7 +164,9 @@ def test_the_timers_fire_on_time(capsys, tmp_path):
             await names["on_signup"](client, "ann")
             await names["on_payment"](client, "ann")
             onboarding = await client.agent("onboarding").start(onboard, "ann")
-            assert await (await client.agent("booking").start(confirm, "ann")).result() == "expired"
+            await names["on_booking"](client, "bea", 7)
+            assert await client.agent("users/bea").get_run("confirm-7").result() == "expired"
+            assert "expired" in await names["on_reply"](client, "bea", 7)
             await onboarding.result()
             assert await client.agent("users/ann").get_run("trial-reminder").status() == "cancelled"
             return [run.started async for run in client.runs(agent="bob")]

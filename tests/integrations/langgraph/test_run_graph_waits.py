@@ -125,12 +125,18 @@ def test_a_question_that_has_timed_out_ends_with_its_node():
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("answer", "warns"), [("No", True), (False, False), ("Norway", False)])
-def test_a_run_warns_if_a_no_reaches_an_interrupt_as_a_text(answer, warns):
+def test_an_interrupt_without_a_type_refuses_no_as_a_text():
     async def ask():
         return interrupt("Pay?")
 
     deploy(sequence(ask))
-    ended = outcome(job, answers=[answer])
 
-    assert (ended.result, ["takes for a yes" in each for each in ended.warnings]) == ([answer], [True] * warns)
+    async def scenario(cluster, client):
+        async with client.worker(job):
+            await has_status(run := await client.agent("a").start(job), "waiting")
+            with pytest.raises(tallystick.Invalid):
+                await client.answer(question := await anext(client.questions()), "No")
+            await client.answer(question, value=False)
+            assert await run.result(timeout_s=60) == [False]
+
+    simulate(scenario)

@@ -11,24 +11,28 @@ from tests.simulated.cli.test_cli_workflows import says as says
 
 
 @pytest.mark.parametrize(
-    ("schema", "answer", "warns"),
+    ("schema", "text", "answer"),
     [
-        (None, False, False),
-        (with_yes_and_no({}, yes=["approve"], no=["reject"]), ["reject"], False),
-        ({"type": "string"}, "no", False),
-        ({}, "no", True),
-        (bool, False, False),
-        (bool | str, False, False),
-        ({"type": ["boolean", "array"]}, False, False),
+        (None, "no", False),
+        (with_yes_and_no({}, yes=["approve"], no=["reject"]), "no", ["reject"]),
+        ({"type": "string"}, "no", "no"),
+        ({}, "no", "refused"),
+        ({}, '"No."', "refused"),
+        ({}, "false", False),
+        ({}, "Norway", "Norway"),
+        (bool, "no", False),
+        (bool | str, "no", False),
+        ({"type": ["boolean", "array"]}, "no", False),
     ],
 )
-def test_a_bare_no_declines_or_warns(says, schema, answer, warns):
+def test_a_no_declines_or_is_refused(says, schema, text, answer):
     async def scenario(cluster):
         async with cluster.connect() as client:
             asking = asyncio.ensure_future(client.agent("ann").ask("Pay?", id="q", response_schema=schema))
             await cluster.sleep(5)
-            said = await says(cluster, "answer", "q", "no")
-            assert (await asking, "counts as true" in said.err) == (answer, warns)
+            if (await says(cluster, "answer", "q", text)).code:
+                await client.answer("q", "refused")
+            assert await asking == answer
 
     with SimCluster(nodes=1, seed=2) as cluster:
         cluster.run(scenario, within_s=60)

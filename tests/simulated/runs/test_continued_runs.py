@@ -260,7 +260,7 @@ def test_a_timeout_that_ended_the_execution_gets_its_whole_time_again(world):
     assert world.effects == [5, 5]
 
 
-def test_asking_again_after_a_timeout_waits_for_the_same_question(world):
+def test_asking_again_after_a_timeout_replaces_the_question_also_after_a_kill(world):
     async def remind(agent):
         for reminder in range(4):
             try:
@@ -273,7 +273,7 @@ def test_asking_again_after_a_timeout_waits_for_the_same_question(world):
         return None
 
     assert world.play(remind) == ["Killed", "ok"]
-    assert world.effects == ["reminder 0", "reminder 1", True]
+    assert world.effects == [f"reminder {number}" for number in range(4)]
 
 
 def test_an_answer_that_does_not_fit_is_asked_for_again(world):
@@ -808,7 +808,7 @@ def test_an_edit_does_not_repeat_an_effect_that_is_made_whatever_done_says(world
 
 
 @pytest.mark.parametrize("is_skipped", [False, True])
-def test_a_question_that_lost_a_race_leaves_its_answer_to_the_next_one_after_done(world, is_skipped):
+def test_a_question_that_lost_a_race_leaves_no_answer_to_the_next_one_after_done(world, is_skipped):
     async def ship(agent):
         if not (is_skipped and await world.send.done("ann")):
             await agent.first(person=agent.ask("Go?"), service=world.flaky("quote", 1))
@@ -817,11 +817,10 @@ def test_a_question_that_lost_a_race_leaves_its_answer_to_the_next_one_after_don
             await world.client.answer((await anext(world.client.questions())).id, value=False)
         if not is_skipped:
             await world.send.done("ann")
-        assert await agent.ask("Go?") is False
-        world.kill(1)
         assert await agent.ask("Go?", timeout_s=0) is True
+        world.kill(2)
 
-    assert world.play(ship) == ["Killed", "TimeoutError", "ok"]
+    assert world.play(ship) == ["TimeoutError", "Killed", "ok"]
 
 
 def test_a_poll_after_a_skipped_block_still_gets_the_answer_to_its_question(world):

@@ -72,8 +72,9 @@ def test_the_command_to_answer_is_logged_only_while_an_answer_is_missing(caplog:
         await client.answer(await leave_open(client, "Paris?"), value=True)
         assert await client.agent("a").ask("Paris?", id="q") is True
 
+    caplog.set_level("INFO", questions.__name__)
     simulated(scenario)
-    assert caplog.text.count("has a question; answer it with") == 1
+    assert [record.levelname for record in caplog.records if record.name == questions.__name__] == ["INFO"]
 
 
 def test_a_question_that_is_asked_just_before_the_write_is_not_answered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,6 +103,7 @@ def test_a_question_has_one_tag_wherever_it_is_shown(value: object, caplog: pyte
         assert (await following).tag == first.tag == again.tag
         assert caplog.text.count(f"--tag {first.tag}") == 2
 
+    caplog.set_level("INFO", questions.__name__)
     simulated(scenario)
 
 
@@ -411,6 +413,7 @@ def test_a_waiting_program_logs_the_command_that_answers(caplog: pytest.LogCaptu
         assert command == f"tallystick answer go yes -n {client.namespace} -e {address} --tag {tag}"
         assert "Go?" not in caplog.text
 
+    caplog.set_level("INFO", questions.__name__)
     simulated(scenario)
 
 

@@ -169,7 +169,7 @@ async def test_a_receive_that_loses_after_it_took_a_message_gives_it_back(
 
 @pytest.mark.slow
 @simulated()
-async def test_a_question_that_has_lost_is_not_asked_twice(cluster, client):
+async def test_a_question_that_has_lost_is_replaced_by_the_next_equal_one(cluster, client):
     async def program(agent):
         while (won := await agent.first(answer=agent.ask("Fine?"), remind=agent.sleep(5)))[0] == "remind":
             await note("reminded")

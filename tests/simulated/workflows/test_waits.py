@@ -216,7 +216,7 @@ async def test_a_run_that_reuses_the_id_of_a_question_gets_its_own_answer(cluste
         assert [each async for each in client.questions(holds=True)] == []
         second = await agent.start(named_approval)
         await has_status(second, "waiting")
-        await client.answer("call_0", value=False)
+        await client.answer(await anext(client.questions()), value=False)
         assert await second.result() is False
 
 
@@ -240,7 +240,7 @@ async def test_an_answer_does_not_count_for_another_question_with_the_same_id(cl
             await client.answer("pay", value=True)
         await asyncio.sleep(60)
         assert [each.value["pay"][0] async for each in client.questions()] == [9000]
-        await client.answer("pay", value=False)
+        await client.answer(await anext(client.questions()), value=False)
         assert await run.result(timeout_s=60) is False
 
 
