@@ -249,12 +249,15 @@ async def test_keys_are_any_text(client):
         TallystickSessionStore(client, prefix="x" * 33)
 
 
-async def test_a_transcript_that_retention_has_shortened_is_not_returned(store, client):
+async def test_retention_leaves_a_transcript_whole_and_a_compacted_one_is_not_returned(store, client):
     for n in range(5):
         await store.append(KEY, [entry(n)])
     await client.retention.set(RetentionPolicy(max_mutations=2))
     assert [each async for each in client.retention.run()]
-    with pytest.raises(Compacted, match="retention"):
+    assert await store.load(KEY) == [entry(n) for n in range(5)]
+    (name,) = [each.name async for each in client.agents(prefix="claude/") if "/transcripts/" in each.name]
+    await client.agent(name).compact()
+    with pytest.raises(Compacted):
         await store.load(KEY)
 
 

@@ -102,7 +102,7 @@ class TallystickSessionStore(Connected, SessionStore):
         """Return the entries of a transcript, oldest first; None if it has none.
 
         Raises:
-            Compacted: retention has removed some of them.
+            Compacted: a compaction has removed some of them.
         """
         name = self._names.transcript(key)
         return await self._call(lambda client: _load(client, name))
@@ -199,7 +199,7 @@ async def _delete(client: Client, names: _Names, key: SessionKey) -> None:
 
 def _compacted(name: str, oldest_seq: int) -> Compacted:
     return Compacted(
-        f"the first entries of {name} were removed: keep sessions in a namespace without a retention policy",
+        f"the first entries of {name} were removed by a compaction",
         metadata={"oldest_seq": str(oldest_seq)},
     )
 

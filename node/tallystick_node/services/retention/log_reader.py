@@ -6,6 +6,7 @@ A log may change between two steps. If its mutations were removed meanwhile, the
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -38,6 +39,8 @@ SIZES: Final = 200_000
 _PAGE: Final = 200
 _OWNERS: Final = 100
 """Maximum number of marks read for a thread. Only an agent whose name begins the thread's id can have one."""
+_TRANSCRIPT: Final = re.compile(r"/transcripts/[^/]+/(main|sub/[^/]+)$")
+"""The agents in which the session store of the Claude Agent SDK keeps entries. They are events, and in no state."""
 
 
 class LogReader:
@@ -83,6 +86,8 @@ class LogReader:
         known = await self._read_facts(log, policy, now_ms)
         if wanted_seq(policy, known) == known.anchor_seq:
             return plan(policy, known, ())
+        if _TRANSCRIPT.search(log.target.agent):
+            return plan(policy, known, [Hold(HoldKind.TURN, known.anchor_seq, "transcript")])
         return plan(policy, known, self.holds(log.target) + await self._holds_of_thread(log.target))
 
     async def _holds_of_thread(self, target: Target) -> list[Hold]:
