@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Literal, cast
@@ -20,6 +21,7 @@ from tallystick import (
     Reason,
     SeqRange,
     Snapshot,
+    StaleOwner,
     Undecided,
     split_pointer,
 )
@@ -35,8 +37,8 @@ from tallystick_node.console.widgets import difference, muted, text
 
 _PAUSE: Final = "A running agent is paused between two steps for the write, and continues with the new state."
 _MOVED: Final = (
-    "The state changed meanwhile, so nothing was sent. Check the new difference. The agent stays paused while this "
-    "dialog is open."
+    "The state changed meanwhile, so nothing was sent. Check the new difference. A running agent stays paused while "
+    "this dialog is open."
 )
 
 _Keep = Literal["mine", "stored"]
@@ -64,6 +66,10 @@ async def roll_back(agent: Agent, seq: int | None, dialog: ActionDialog) -> str:
 
 
 async def _send(dialog: ActionDialog, agent: Agent, change: Change, shown: Plan) -> int | Plan:
+    """The write is conditional, so it needs no lease. Only a program that holds the lease has to pause for it."""
+    if not (await agent.describe_lease(consistency=Consistency.LINEARIZABLE)).is_held:
+        with suppress(StaleOwner):
+            return await change.send(agent, shown)
     return await change.send(await dialog.pause(agent), shown)
 
 
