@@ -47,6 +47,8 @@ class Erasure:
         team_checkpoints: these stay with their metadata, since they have other agents too.
         unreferenced_payloads: number of payloads in the namespace that belong to no agent. They stay for the grace
             time; the agent may have stored some.
+        written: other agents that its workflows have written to, such as children, receivers of messages and the
+            conversations of frameworks; the first 1,000. Erase them too, or name them in `keep`, and erase again.
     """
 
     revision: Revision
@@ -55,11 +57,12 @@ class Erasure:
     leftovers: tuple[Leftover, ...]
     team_checkpoints: tuple[str, ...]
     unreferenced_payloads: int
+    written: tuple[str, ...]
 
     @property
     def is_complete(self) -> bool:
-        """Whether all members have finished, and know of no leftovers. Backups are not covered."""
-        return not (self.unfinished or self.leftovers)
+        """Whether all members have finished, and `leftovers` and `written` are empty. Backups are not covered."""
+        return not (self.unfinished or self.leftovers or self.written)
 
 
 class ErasureWait:
@@ -89,6 +92,7 @@ class ErasureWait:
             tuple([Leftover(node_id, each.kind, each.location) for node_id, of in finished for each in of.leftovers]),
             tuple(self._erased.team_checkpoints),
             self._erased.unreferenced_payloads,
+            tuple(self._erased.written),
         )
 
     def _endpoints(self) -> list[Endpoint]:

@@ -2797,18 +2797,25 @@ class SyncAgent:
         )
 
     def erase(
-        self, *, wait_s: float = 300.0, idempotency_key: str | None = None, timeout_s: float | None = None
+        self,
+        *,
+        keep: Iterable[str] = (),
+        wait_s: float = 300.0,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
     ) -> Erasure:
         """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
 
         It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
-        archives, copies of the agent and shared contexts are not changed.
+        archives, copies of the agent and shared contexts are not changed. Other agents that its workflows have written
+        to are listed in `written`, and the erasure isn't complete until you have erased them or passed them in `keep`.
 
         Example:
             done = client.agent("customer-812").erase()
-            assert done.is_complete, (done.unfinished, done.leftovers)
+            assert done.is_complete, (done.unfinished, done.leftovers, done.written)
 
         Args:
+            keep: agents that may keep what its runs have written. A name that ends in `/` stands for all below it.
             wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
             idempotency_key: a repetition with the same key does not erase an agent that was created in between.
             timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
@@ -2818,7 +2825,9 @@ class SyncAgent:
             StaleOwner: another client holds the lease.
             Invalid: this object is on a branch.
         """
-        return self._portal.run(self._inner.erase(wait_s=wait_s, idempotency_key=idempotency_key, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.erase(keep=keep, wait_s=wait_s, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
 
 
 class SyncHistory:

@@ -1961,18 +1961,25 @@ class Agent:
         return revision
 
     async def erase(
-        self, *, wait_s: float = 300.0, idempotency_key: str | None = None, timeout_s: float | None = None
+        self,
+        *,
+        keep: Iterable[str] = (),
+        wait_s: float = 300.0,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
     ) -> Erasure:
         """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
 
         It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
-        archives, copies of the agent and shared contexts are not changed.
+        archives, copies of the agent and shared contexts are not changed. Other agents that its workflows have written
+        to are listed in `written`, and the erasure isn't complete until you have erased them or passed them in `keep`.
 
         Example:
             done = await client.agent("customer-812").erase()
-            assert done.is_complete, (done.unfinished, done.leftovers)
+            assert done.is_complete, (done.unfinished, done.leftovers, done.written)
 
         Args:
+            keep: agents that may keep what its runs have written. A name that ends in `/` stands for all below it.
             wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
             idempotency_key: a repetition with the same key does not erase an agent that was created in between.
             timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
@@ -1984,8 +1991,12 @@ class Agent:
         """
         if not wait_s >= 0:
             raise Invalid("wait_s must be at least 0 seconds", metadata={"field": "wait_s"})
+        kept = [keep] if isinstance(keep, str) else list(keep)
+        for each in kept:
+            check_text(keep=each)
         threads = await graph_threads.find(self.client, self.name, timeout_s)
-        erasure = await removal.erase(self._writer, idempotency_key, timeout_s)
+        kept += sorted(graph_threads.prefixes(threads))
+        erasure = await removal.erase(self._writer, kept, idempotency_key, timeout_s)
         self._forget_log()
         others = await graph_threads.erase(self.client, self.name, threads, wait_s, timeout_s)
         return graph_threads.combined(await erasure.result(0 if others else wait_s), others)

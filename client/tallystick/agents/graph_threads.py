@@ -36,6 +36,11 @@ async def find(client: Client, agent: str, timeout_s: float | None) -> list[list
     return [names[at : at + _AT_ONCE] for names in (others, marks) for at in range(0, len(names), _AT_ONCE)]
 
 
+def prefixes(batches: list[list[str]]) -> set[str]:
+    """Return the prefixes of the threads that these agents belong to."""
+    return {f"{THREADS}{name.split('/')[1]}/" for batch in batches for name in batch}
+
+
 async def erase(
     client: Client, agent: str, batches: list[list[str]], wait_s: float, timeout_s: float | None
 ) -> list[Erasure]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -66,13 +67,16 @@ async def delete_branch(
     return convert.revision(answer.revision)
 
 
-async def erase(writer: Writer, idempotency_key: str | None, timeout_s: float | None) -> ErasureWait:
+async def erase(
+    writer: Writer, keep: Sequence[str], idempotency_key: str | None, timeout_s: float | None
+) -> ErasureWait:
     """Commit the erasure of the agent, and return the wait for the nodes to clean their files. See `Agent.erase`."""
     request = erasure_pb2.EraseAgentRequest(
         agent=writer.ref,
         idempotency_key=writer.calls.key(idempotency_key),
         epoch=writer.fence.epoch,
         actor=writer.actor,
+        keep=keep,
     )
     answer = await writer.send(lambda node: node.erasures.EraseAgent, request, timeout_s)
     while not answer.number:  # the agent's lease has ended with it

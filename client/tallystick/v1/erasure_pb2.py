@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from tallystick.v1 import common_pb2 as tallystick_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btallystick/v1/erasure.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"r\n\x11\x45raseAgentRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x17\n\x0fidempotency_key\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\"\xbc\x02\n\x12\x45raseAgentResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12)\n\x08revision\x18\x02 \x01(\x0b\x32\x17.tallystick.v1.Revision\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12?\n\x07members\x18\x05 \x03(\x0b\x32..tallystick.v1.EraseAgentResponse.MembersEntry\x12\x18\n\x10team_checkpoints\x18\x06 \x03(\t\x12\x1d\n\x15unreferenced_payloads\x18\x07 \x01(\x04\x1a.\n\x0cMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"K\n\x11GetErasureRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x0e\n\x06number\x18\x02 \x01(\x04\"\x92\x01\n\x12GetErasureResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05waits\x18\x03 \x01(\t\x12*\n\tleftovers\x18\x04 \x03(\x0b\x32\x17.tallystick.v1.Leftover\"*\n\x08Leftover\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08location\x18\x02 \x01(\t2\xb6\x01\n\x0e\x45rasureService\x12Q\n\nEraseAgent\x12 .tallystick.v1.EraseAgentRequest\x1a!.tallystick.v1.EraseAgentResponse\x12Q\n\nGetErasure\x12 .tallystick.v1.GetErasureRequest\x1a!.tallystick.v1.GetErasureResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btallystick/v1/erasure.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"\x80\x01\n\x11\x45raseAgentRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x17\n\x0fidempotency_key\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0c\n\x04keep\x18\x05 \x03(\t\"\xcd\x02\n\x12\x45raseAgentResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12)\n\x08revision\x18\x02 \x01(\x0b\x32\x17.tallystick.v1.Revision\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12?\n\x07members\x18\x05 \x03(\x0b\x32..tallystick.v1.EraseAgentResponse.MembersEntry\x12\x18\n\x10team_checkpoints\x18\x06 \x03(\t\x12\x1d\n\x15unreferenced_payloads\x18\x07 \x01(\x04\x12\x0f\n\x07written\x18\x08 \x03(\t\x1a.\n\x0cMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"K\n\x11GetErasureRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x0e\n\x06number\x18\x02 \x01(\x04\"\x92\x01\n\x12GetErasureResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05waits\x18\x03 \x01(\t\x12*\n\tleftovers\x18\x04 \x03(\x0b\x32\x17.tallystick.v1.Leftover\"*\n\x08Leftover\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08location\x18\x02 \x01(\t2\xb6\x01\n\x0e\x45rasureService\x12Q\n\nEraseAgent\x12 .tallystick.v1.EraseAgentRequest\x1a!.tallystick.v1.EraseAgentResponse\x12Q\n\nGetErasure\x12 .tallystick.v1.GetErasureRequest\x1a!.tallystick.v1.GetErasureResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,18 +34,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_ERASEAGENTRESPONSE_MEMBERSENTRY']._loaded_options = None
   _globals['_ERASEAGENTRESPONSE_MEMBERSENTRY']._serialized_options = b'8\001'
-  _globals['_ERASEAGENTREQUEST']._serialized_start=74
-  _globals['_ERASEAGENTREQUEST']._serialized_end=188
-  _globals['_ERASEAGENTRESPONSE']._serialized_start=191
-  _globals['_ERASEAGENTRESPONSE']._serialized_end=507
-  _globals['_ERASEAGENTRESPONSE_MEMBERSENTRY']._serialized_start=461
-  _globals['_ERASEAGENTRESPONSE_MEMBERSENTRY']._serialized_end=507
-  _globals['_GETERASUREREQUEST']._serialized_start=509
-  _globals['_GETERASUREREQUEST']._serialized_end=584
-  _globals['_GETERASURERESPONSE']._serialized_start=587
-  _globals['_GETERASURERESPONSE']._serialized_end=733
-  _globals['_LEFTOVER']._serialized_start=735
-  _globals['_LEFTOVER']._serialized_end=777
-  _globals['_ERASURESERVICE']._serialized_start=780
-  _globals['_ERASURESERVICE']._serialized_end=962
+  _globals['_ERASEAGENTREQUEST']._serialized_start=75
+  _globals['_ERASEAGENTREQUEST']._serialized_end=203
+  _globals['_ERASEAGENTRESPONSE']._serialized_start=206
+  _globals['_ERASEAGENTRESPONSE']._serialized_end=539
+  _globals['_ERASEAGENTRESPONSE_MEMBERSENTRY']._serialized_start=493
+  _globals['_ERASEAGENTRESPONSE_MEMBERSENTRY']._serialized_end=539
+  _globals['_GETERASUREREQUEST']._serialized_start=541
+  _globals['_GETERASUREREQUEST']._serialized_end=616
+  _globals['_GETERASURERESPONSE']._serialized_start=619
+  _globals['_GETERASURERESPONSE']._serialized_end=765
+  _globals['_LEFTOVER']._serialized_start=767
+  _globals['_LEFTOVER']._serialized_end=809
+  _globals['_ERASURESERVICE']._serialized_start=812
+  _globals['_ERASURESERVICE']._serialized_end=994
 # @@protoc_insertion_point(module_scope)

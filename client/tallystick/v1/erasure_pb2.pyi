@@ -27,6 +27,7 @@ class EraseAgentRequest(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
     idempotency_key: _builtins.str
     """required"""
     epoch: _builtins.int
@@ -34,6 +35,10 @@ class EraseAgentRequest(_message.Message):
     actor: _builtins.str
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
+    @_builtins.property
+    def keep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """agents to leave out of `written`; one that ends in "/" stands for all below it"""
+
     def __init__(
         self,
         *,
@@ -41,10 +46,11 @@ class EraseAgentRequest(_message.Message):
         idempotency_key: _builtins.str = ...,
         epoch: _builtins.int = ...,
         actor: _builtins.str = ...,
+        keep: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "idempotency_key", b"idempotency_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "keep", b"keep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -81,6 +87,7 @@ class EraseAgentResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     TEAM_CHECKPOINTS_FIELD_NUMBER: _builtins.int
     UNREFERENCED_PAYLOADS_FIELD_NUMBER: _builtins.int
+    WRITTEN_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """counts the erasures of the cluster; 0: payloads are left"""
     cluster_id: _builtins.str
@@ -98,6 +105,10 @@ class EraseAgentResponse(_message.Message):
     def team_checkpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """those that stay since they have other agents too; the first 1,000"""
 
+    @_builtins.property
+    def written(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """other agents that its runs have written to; the first 1,000"""
+
     def __init__(
         self,
         *,
@@ -108,10 +119,11 @@ class EraseAgentResponse(_message.Message):
         members: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         team_checkpoints: _abc.Iterable[_builtins.str] | None = ...,
         unreferenced_payloads: _builtins.int = ...,
+        written: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "header", b"header", "members", b"members", "number", b"number", "revision", b"revision", "team_checkpoints", b"team_checkpoints", "unreferenced_payloads", b"unreferenced_payloads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "header", b"header", "members", b"members", "number", b"number", "revision", b"revision", "team_checkpoints", b"team_checkpoints", "unreferenced_payloads", b"unreferenced_payloads", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

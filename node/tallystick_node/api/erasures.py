@@ -93,6 +93,7 @@ class ErasureServicer(calls.StoreServicer, erasure_pb2_grpc.ErasureServiceServic
             members={member.node_id: member.client_endpoint for member in self._replica.members.all},
             team_checkpoints=team_checkpoints[: limits.PAGE_ITEMS],
             unreferenced_payloads=self._log.read_or_stop(lambda: erasures.unreferenced_payloads(target.namespace)),
+            written=self._log.read_or_stop(lambda: erasures.written_by(target, request.keep)),
         )
 
     @calls.unary

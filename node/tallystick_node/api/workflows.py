@@ -334,6 +334,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 budgets=tuple(request.budgets),
                 begun_first=True,
                 lacks_journal=work.lacks_journal,
+                keeps_writes=not self._reads.erasures.keeps_writes and self._log.version >= Since.STATE_FORMAT_7,
             )
 
         claim().check()

@@ -74,6 +74,19 @@ class ErasureTables(Protocol):
         """Count an erasure."""
         ...
 
+    @property
+    def keeps_writes(self) -> bool:
+        """Whether the pairs of `run_writes.py` are stored."""
+        ...
+
+    def keep_writes(self) -> None:
+        """Store them from now on."""
+        ...
+
+    def add_write(self, writer: str, target: Target) -> None:
+        """Store that a run of the agent `writer` has written to another agent."""
+        ...
+
     def logs(self, command: EraseAgent) -> Sequence[LogRecord]:
         """Return its logs."""
         ...

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason, Refused
-from tallystick_node.core import checks, leases, limits, payloads, schemas
+from tallystick_node.core import checks, leases, limits, payloads, run_writes, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.hashing import hash_log_event, hash_mutation, pack_u64
@@ -213,8 +213,7 @@ class DeleteResult:
 def append(tables: Tables, command: Append) -> Applied:
     log = tables.log(command.target)
     is_new = log is None
-    if command.for_run:
-        checks.find_writer(tables, command.target.namespace, command.for_run)
+    writer = checks.find_writer(tables, command.target.namespace, command.for_run) if command.for_run else None
     log = log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
     known: tuple[MutationEvent | CheckpointEvent, RememberedKey] | None
     known = find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)
@@ -239,6 +238,8 @@ def append(tables: Tables, command: Append) -> Applied:
         document.rollback()
         raise
     document.commit()
+    if writer is not None:
+        run_writes.note(tables, writer, command.target)
     if stored is not command.mutations:
         command = replace(command, mutations=stored)
     key = command.idempotency

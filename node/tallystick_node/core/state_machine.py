@@ -147,7 +147,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(retention.PinCheckpoint, retention.pin_checkpoint),
         _command(schemas.RegisterSchema, schemas.register_schema),
         _command(runs.StartRun, runs.start),
-        _command(runs.ClaimRuns, runs.claim, lacks_journal=Since.JOURNALED_RUNS),
+        _command(runs.ClaimRuns, runs.claim, lacks_journal=Since.JOURNALED_RUNS, keeps_writes=Since.STATE_FORMAT_7),
         _command(runs.SuspendRun, runs.suspend),
         _command(runs.EndRun, runs.end),
         _command(runs.CancelRun, runs.cancel),

@@ -26,7 +26,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
-from tallystick_node.core import checks, leases, limits, payloads, schemas
+from tallystick_node.core import checks, leases, limits, payloads, run_writes, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.hashing import NO_HASH, hash_parts
@@ -132,8 +132,7 @@ def transact(tables: Tables, command: Transact) -> Applied:
 
 def append_parts(tables: Tables, command: Transact) -> tuple[TransactionResult, tuple[MutationEvent, ...]]:
     """Apply a transaction that is no retry, and return its result and events. Raises as `transact`."""
-    if command.for_run and command.parts:
-        checks.find_writer(tables, command.parts[0].target.namespace, command.for_run)
+    writer = checks.find_writer(tables, command.parts[0].target.namespace, command.for_run) if command.parts else None
     logs = [_check_part(tables, at, part, command.schemas) for at, part in enumerate(command.parts)]
     new_versions = [
         _find_version_changes(tables, at, part, log)
@@ -153,6 +152,7 @@ def append_parts(tables: Tables, command: Transact) -> tuple[TransactionResult, 
     outcomes = [_result_of_check(part) for part in command.parts]
     for at, log in appending:
         decided = _write(tables, command, at, log, documents[at], new_versions[at], keys[at])
+        run_writes.note(tables, writer, command.parts[at].target)
         events += decided
         outcomes[at] = append_result(decided[-1], len(decided))
     return TransactionResult(tables.position, tuple(outcomes)), tuple(events)

@@ -281,3 +281,43 @@ def test_watches_see_only_the_known_kinds_of_events():
         assert set(kinds(await events(client))) == {"Mutation", "Lease", "Deleted"}
 
     play(scenario)
+
+
+async def in_transaction(other):
+    async with other.client.transaction() as team:
+        team.agent(other.name).append(ops.set("/text", SECRET))
+
+
+ELSEWHERE = {
+    "append": lambda other: other.update({"text": SECRET}),
+    "transaction": in_transaction,
+    "message": lambda other: other.send(SECRET),
+    "child": lambda other: other.start("unserved", SECRET),
+    "schedule": lambda other: other.schedule("yearly", "unserved", SECRET, cron="@yearly"),
+}
+
+
+@tallystick.workflow
+async def writes_elsewhere(agent):
+    @tallystick.step
+    async def write_to_other(how):
+        await ELSEWHERE[how](agent.client.agent(f"other/{how}"))
+
+    await agent.update({"text": SECRET})
+    for how in ELSEWHERE:
+        await write_to_other(how)
+
+
+def test_an_erasure_lists_the_agents_that_its_runs_have_written_to():
+    async def scenario(cluster, client):
+        agent, others = client.agent("a"), tuple(sorted(f"other/{how}" for how in ELSEWHERE))
+        await agent.run(writes_elsewhere)
+        await agent.delete()
+        for keep, listed in (((), others), (["other", others[0]], others[1:]), (["other/"], ())):
+            done = await agent.erase(keep=keep)
+            assert (done.written, done.is_complete) == (listed, not listed)
+        for name in others:
+            assert (await client.agent(name).erase()).is_complete
+        assert (await agent.erase()).is_complete and nodes_with(cluster) == []
+
+    play_without_collection(scenario)

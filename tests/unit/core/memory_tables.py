@@ -319,7 +319,7 @@ class MemoryTables:
         self.steps = MemorySteps(self.branches.line, lambda *names: self.numbers_of(*names))
         self.retention = MemoryRetention(self)
         self.schemas = MemorySchemas(self.branches.line)
-        self.erasures = SimpleNamespace(count=0)
+        self.erasures = SimpleNamespace(count=0, keeps_writes=False)
         self.workflows = SimpleNamespace(
             exist=False,
             unended=lambda *_: (),

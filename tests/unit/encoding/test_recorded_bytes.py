@@ -172,6 +172,7 @@ SAMPLES = [
         budgets=(b'{"d":1}', b""),
         begun_first=True,
         lacks_journal=True,
+        keeps_writes=True,
     ),
     runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True, ("c2", "c1"), True),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me", True),

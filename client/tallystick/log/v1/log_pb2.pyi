@@ -2174,6 +2174,7 @@ class ClaimRuns(_message.Message):
     BUDGETS_FIELD_NUMBER: _builtins.int
     BEGUN_FIRST_FIELD_NUMBER: _builtins.int
     LACKS_JOURNAL_FIELD_NUMBER: _builtins.int
+    KEEPS_WRITES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -2189,6 +2190,8 @@ class ClaimRuns(_message.Message):
     isolates: _builtins.bool
     begun_first: _builtins.bool
     lacks_journal: _builtins.bool
+    """since version 9"""
+    keeps_writes: _builtins.bool
     """since version 9"""
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -2217,10 +2220,11 @@ class ClaimRuns(_message.Message):
         budgets: _abc.Iterable[_builtins.bytes] | None = ...,
         begun_first: _builtins.bool = ...,
         lacks_journal: _builtins.bool = ...,
+        keeps_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "begun_first", b"begun_first", "budgets", b"budgets", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "lacks_journal", b"lacks_journal", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "begun_first", b"begun_first", "budgets", b"budgets", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "keeps_writes", b"keeps_writes", "lacks_journal", b"lacks_journal", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
-from tallystick_node.core import checks, leases, limits, steps
+from tallystick_node.core import checks, leases, limits, run_writes, steps
 from tallystick_node.core.steps import BeginStep, EndStep
 from tallystick_node.core.types import Applied, Mutation, Target
 from tallystick_node.core.workflows import references, runs
@@ -104,9 +104,10 @@ def send(tables: Tables, command: SendMessage) -> Applied:
             reason=Reason.INBOX_QUOTA,
             metadata={"limit": str(limits.INBOX_MESSAGES)},
         )
-    checks.find_writer(tables, target.namespace, command.for_run)
+    writer = checks.find_writer(tables, target.namespace, command.for_run)
     references.check_payloads(tables, target, command.value)
     events = runs.create_agent(tables, target, now, command.actor, command.key)
+    run_writes.note(tables, writer, target)
     message = Message(
         rows.next_number(),
         target.namespace,

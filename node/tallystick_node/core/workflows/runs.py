@@ -18,7 +18,7 @@ import orjson
 from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
-from tallystick_node.core import checks, leases, limits
+from tallystick_node.core import checks, leases, limits, run_writes
 from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
 from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent
 from tallystick_node.core.logs import DeletedEvent, MutationEvent, ensure_log
@@ -130,6 +130,7 @@ class ClaimRuns:
     time limit then counts from that moment. `run` and `lacks_journal` are as in `Work`. `isolates`: the rules of
     `suspects.py` apply.
     `budgets` is empty, or has the declared budget of each workflow. `begun_first`: new runs come after all others.
+    `keeps_writes`: the pairs of `run_writes.py` are stored from now on.
     """
 
     time_unix_ms: int
@@ -151,6 +152,7 @@ class ClaimRuns:
     budgets: tuple[bytes, ...] = ()
     begun_first: bool = False
     lacks_journal: bool = False
+    keeps_writes: bool = False
 
     @property
     def until_unix_ms(self) -> int:
@@ -387,6 +389,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     is_next = not rows.unended(target, 1) and (lease is None or not lease.is_held)
     rows.save_run(run._replace(ready_unix_ms=run.due_unix_ms) if is_next else run)
     save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
+    run_writes.note(tables, writer, target)
     if parent is not None:
         lineage.add_child(rows, parent, run)
     budgets.grant(rows, run, command.budget)
@@ -420,6 +423,8 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     ready = rows.ready(work, until_unix_ms, limit, now, begun_first=command.begun_first)
     if command.isolates:
         ready = suspects.admit(tables, work, command.holder, ready, now)
+    if ready and command.keeps_writes:
+        tables.erasures.keep_writes()
     for run in ready:
         if not work.run:
             rows.save_mark(run, Mark.RESERVED, ())

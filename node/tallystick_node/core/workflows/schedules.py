@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick.errors import QuotaExceeded, Reason, Refused
-from tallystick_node.core import checks, limits
+from tallystick_node.core import checks, limits, run_writes
 from tallystick_node.core.idempotency import is_first_attempt, note_attempt
 from tallystick_node.core.types import Applied, Target
 from tallystick_node.core.workflows import budgets, references, runs
@@ -110,6 +110,7 @@ def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
     events = runs.create_agent(tables, target, now, command.actor)
     schedule = _changed(before, command, rows.next_number() if before is None else before.number)
     rows.save_schedule(schedule)
+    run_writes.note(tables, writer, target)
     rows.remove_budget(schedule.number)
     if command.budget:
         rows.save_budget(Budget(schedule.number, command.budget))

@@ -5,12 +5,16 @@ header of the file (`application_id`) has the number after which the file was la
 which have its free pages too, keep that.
 
 The hashes of erased idempotency keys are rows of `keys` with the log number -1; `number` is the time of their expiry.
+
+`run_writes` has a row with empty names once its pairs are stored.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection, Sequence
+from contextlib import closing
+from itertools import islice
 from typing import Final
 
 from tallystick_node.core import limits
@@ -22,6 +26,14 @@ from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.payloads import PAYLOAD_SELECT, payload_of
+from tallystick_node.storage.state.workflow_schema import checked_row, portable
+
+RUN_WRITES_TABLES: Final = (
+    """CREATE TABLE run_writes (
+        namespace TEXT NOT NULL, writer TEXT NOT NULL, agent TEXT NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (namespace, writer, agent)) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX run_writes_by_agent ON run_writes (namespace, agent)",
+)
 
 _ROW: Final = (0, "erasures")
 _ERASED_KEYS: Final = -1
@@ -54,16 +66,40 @@ class SqlErasureTables:
         self._flush = flush
         self.count = 0
         self.rewritten = 0
+        self.keeps_writes = False
 
     def reset(self) -> None:
         """Load the numbers from the database."""
         self.count = stored_count(self._sql)
         self.rewritten = int(self._sql.rows("PRAGMA application_id")[0][0])
+        self.keeps_writes = self._sql.row("SELECT 1 FROM run_writes LIMIT 1") is not None
 
     def add(self) -> None:
         row = (*_ROW, MAX_INTEGER, b"", 0, self.count + 1)  # this number keeps it from being removed with old receipts
         self._sql.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", (*row, key_sum(*row)))
         self.count += 1
+
+    def keep_writes(self) -> None:
+        self.add_write("", Target("", ""))
+        self.keeps_writes = True
+
+    def add_write(self, writer: str, target: Target) -> None:
+        row = (target.namespace, writer, target.agent)
+        self._sql.execute("INSERT OR IGNORE INTO run_writes VALUES (?, ?, ?, ?)", (*row, row_sum(*portable(row))))
+
+    def remove_writes_to(self, target: Target) -> None:
+        """Remove the pairs of an agent that is being deleted."""
+        if self.keeps_writes:
+            self._sql.execute("DELETE FROM run_writes WHERE namespace = ? AND agent = ?", target[:2])
+
+    def written_by(self, writer: Target, kept: Collection[str]) -> list[str]:
+        """Return a page of the agents that an agent's runs have written to, but for `kept` names and folders."""
+        names, folders = set(kept), tuple([each for each in kept if each.endswith("/")])
+        query = "SELECT * FROM run_writes WHERE namespace = ? AND writer = ? ORDER BY agent"
+        with closing(self._sql.each(query, writer[:2])) as rows:
+            agents = (checked_row(self._sql, "run_writes", row)[2] for row in rows)
+            wanted = (each for each in agents if each not in names and not each.startswith(folders))
+            return list(islice(wanted, limits.PAGE_ITEMS))
 
     def logs(self, command: EraseAgent) -> Sequence[LogRecord]:
         rows = self._sql.rows(f"{LOG_SELECT} WHERE {_OWN}", self._names(command))

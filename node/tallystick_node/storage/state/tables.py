@@ -300,6 +300,7 @@ class SqlTables:
         for each in self.branches.of_agent(*names) if self.branches.count(*names) > 1 else [log]:
             self._cache.drop(each)
         remove_agent(self._sql, log.target.namespace, log.target.agent)
+        self.erasures.remove_writes_to(log.target)
         self._add_deletion(log, event, idempotency)
         self.agents -= 1
 

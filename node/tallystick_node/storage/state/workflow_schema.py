@@ -131,7 +131,8 @@ def check_workflows(sql: SqliteConnection) -> None:
     if "workflow_stage" in present:
         load_stage(sql)
     others = ("workflows", "budgets", "usage", "permits", "permit_times", "pending_cancels", "pending_wakes")
-    for table in sorted(present.intersection((*others, "payload_releases", *TABLES_OF_AGENTS, *TABLES_OF_RUNS))):
+    of_erasures = ("payload_releases", "run_writes")
+    for table in sorted(present.intersection((*others, *of_erasures, *TABLES_OF_AGENTS, *TABLES_OF_RUNS))):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 checked_row(sql, table, row)
