@@ -33,6 +33,7 @@ from tallystick_node.core.types import Target
 from tallystick_node.services.retention import log_reader, task
 from tallystick_node.services.retention.archive.base import ArchiveError
 from tallystick_node.services.retention.task import RUNS_ASKED, RetentionTask
+from tests.simulated.harness.removal import play
 
 FIVE = RetentionPolicy(max_mutations=5, archive="cold")
 BARE = RetentionPolicy(max_mutations=5)
@@ -508,3 +509,15 @@ def test_what_an_archive_does_in_an_unknown_way_is_a_failure_like_others(tmp_pat
         assert issubclass(ArchiveError, Exception)
 
     simulated(scenario, tmp_path)
+
+
+def test_a_policy_leaves_transcripts_whole() -> None:
+    async def scenario(cluster: SimCluster, client: Client) -> None:
+        kept = {"claude/p/transcripts/s/main": 3, "own/p/transcripts/s/sub/a": 3, "claude/p/sessions/s": 1}
+        for name in [*kept] * 3:
+            await client.agent(name).record("entry")
+        await client.retention.set(RetentionPolicy(max_mutations=1))
+        assert [each async for each in client.retention.run()]
+        assert {name: len([each async for each in client.agent(name).log()]) for name in kept} == kept
+
+    play(scenario)
