@@ -144,6 +144,7 @@ def test_a_branch_that_is_resumed_ends_only_its_question(saver, blocking_client)
 
 async def test_waiting_fails_when_the_thread_is_deleted(async_saver, caplog):
     await chain(async_saver, ask=asks("?")).ainvoke({"log": []}, thread())
+    caplog.set_level("INFO", "tallystick.runs.questions")
     waiting = asyncio.create_task(async_saver.await_for_answers(thread()))
     await until(lambda: "tallystick answer" in caplog.text, within_s=60)
     await async_saver.adelete_thread("t")
