@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from tallystick._model.json import JSON
 from tallystick.runs.identity import CHILD
+from tallystick.runs.labels import is_of_program
 
 if TYPE_CHECKING:
     from tallystick.runs.former_calls import Values
@@ -151,6 +152,13 @@ class Call:
     def may_clean_up(self) -> bool:
         """Whether it is a step with code of the program, which may have a cleanup."""
         return self.step.step.may_clean_up if self.step else self.once_per is not None
+
+    @property
+    def runs_program(self) -> bool:
+        """Whether it is one of the program's own steps or tools."""
+        if self.step:
+            return self.step.step.is_tool or is_of_program(self.caller.scope, self.label)
+        return self.once_step is not None
 
     @property
     def record(self) -> dict[str, JSON]:

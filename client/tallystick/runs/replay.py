@@ -23,6 +23,7 @@ import itertools
 import logging
 import math
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -32,6 +33,7 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
@@ -56,6 +58,7 @@ from tallystick.runs.identity import (
 from tallystick.runs.journal import Journal
 from tallystick.runs.lanes import count_call
 from tallystick.runs.lasting import OnceOrders, is_mark_of, marking
+from tallystick.runs.limits.spare_threads import collecting_jobs
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.lost_changes import LostChanges
@@ -90,6 +93,7 @@ from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
 from tallystick.runs.steps import INPUT_DIGEST
 from tallystick.runs.swappable_calls import SwappableCalls, is_known_by_order
+from tallystick.runs.threads import end_of
 
 if TYPE_CHECKING:
     from tallystick.runs.limits.permits import Permits
@@ -133,6 +137,9 @@ class Control(Protocol):
 
     async def resume_attempts(self, call: Call) -> int:
         """Wait for the rest of a pause that an earlier execution has stored, and return how many attempts failed."""
+
+    async def wait_for_threads(self, call: Call) -> bool:
+        """Wait for the threads that earlier attempts have left. Return False if that takes too long."""
 
     def attempting(self, call: Call) -> AbstractContextManager[None]:
         """Keep the run from ending until the outcome of an attempt is stored. Refuse it if the function has ended."""
@@ -556,19 +563,34 @@ class Replay:
     async def with_retries(self, call: Call, step: StepFunction, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
         """Return the result of the first attempt (0, 1, ...) that succeeds, or raise the error of the last one."""
         failed = await self.control.resume_attempts(call) if self.control else 0
+        jobs: set[Future[object]] = set()
+        has_jobs = not self.control and step.retry.timeout_s and step.retry.attempts > 1  # A workflow knows them all.
+        await self._wait_for_threads(call, jobs)
         for number in itertools.count(failed + 1):
             try:
-                return await attempt(number - 1)
+                with collecting_jobs(jobs) if has_jobs else nullcontext():
+                    return await attempt(number - 1)
             except Exception as error:
                 call.caller.scope.order.release(call)
                 pause_s = self.plan_retry(step.label, step.retry, error, number)
                 if pause_s is None:
                     raise
                 what = error_line(error, self.guard)
+            await self._wait_for_threads(call, jobs)  # A long pause would hand the step to another worker.
             warn_before_attempt(call)
             await (self.control.pause(call, number, what, pause_s) if self.control else asyncio.sleep(pause_s))
             call.has_paused = True
         raise AssertionError("the last attempt returns or raises")
+
+    async def _wait_for_threads(self, call: Call, jobs: set[Future[object]]) -> None:
+        """Nothing interrupts a thread, so an attempt would do its work beside that of the last one."""
+        if jobs and (ends := [end_of(each) for each in jobs.copy()]):
+            await asyncio.wait(ends, timeout=PERMIT_THREAD_S)
+        if jobs or (self.control and not await self.control.wait_for_threads(call)):
+            raise TimeoutError(
+                f"step {call.label} isn't tried again, since an earlier attempt still works on a thread after ten "
+                "minutes. Give the call on that thread a timeout of its own"
+            )
 
     def plan_retry(self, label: str, retry: RetryPolicy, error: Exception, number: int) -> float | None:
         """Log a failed attempt and return the seconds until the next one, or return None if it was the last."""

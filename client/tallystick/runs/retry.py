@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from bdb import BdbQuit
 from collections.abc import Callable, Iterator, Sequence
@@ -29,7 +28,7 @@ LONGEST_CHOSEN_PAUSE_S: Final = 3600.0
 """The longest pause that `Retry-After` or `retry_on` can ask for. A longer one is cut to this."""
 
 LONGEST_BACKOFF_S: Final = 365 * 86400.0
-"""The longest pause that a `backoff` function can ask for. A longer one is cut to this, with a warning."""
+"""The longest pause that a `backoff` function can ask for. A longer one is cut to this."""
 
 type RetryOn = type[Exception] | Sequence[type[Exception]] | Callable[[Any], bool | float | None]
 """The classes of the errors that are worth another attempt, or a function that decides it for an error."""
@@ -41,8 +40,6 @@ _FINAL: Final = "tallystick_is_final"
 _FUTILE: Final = "tallystick_is_futile"
 _ORDINARY: Final = "tallystick_is_ordinary"
 _MISTAKES: Final = (TypeError, NameError, AttributeError)
-
-logger = logging.getLogger(__name__)
 
 
 @final  # A failed step is stored with the name of this class, by which later runs know that nothing happened.
@@ -119,9 +116,7 @@ class RetryPolicy:
 
     def _backoff_s(self, attempt: int, rng: Random) -> float:
         if callable(self.backoff):
-            if (pause_s := self.backoff(attempt)) > LONGEST_BACKOFF_S:
-                logger.warning("the backoff of a step asks for a pause of more than a year, so the step waits a year")
-            return min(max(0.0, pause_s), LONGEST_BACKOFF_S)
+            return min(max(0.0, self.backoff(attempt)), LONGEST_BACKOFF_S)
         first_s = FIRST_PAUSE_S if self.backoff is None else self.backoff
         return min(first_s * 2.0 ** min(attempt - 1, 64), max(LONGEST_PAUSE_S, first_s)) * rng.uniform(0.5, 1.0)
 

@@ -10,9 +10,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
+from tallystick.errors import Conflict, Reason
 from tallystick.runs.call import Call
 from tallystick.runs.labels import is_of_program, is_write
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
+from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK, AwaitedThread
 from tallystick.workflows.cancellation import THREAD_STEPS_S, Cancellation, is_cancel
@@ -39,6 +41,8 @@ class AbandonedThreads:
         """The blocking steps that are in an attempt, abandoned or not."""
         self._cancelled: set[Call] = set()
         """The async steps that were cancelled while they had work on a thread."""
+        self._failed: set[Call] = set()
+        """The steps that have ended without a result while they had such work, cancelled or not."""
         self._tools: set[_Tool] = set()
         self._awaited: set[Call] = set()
         """The calls in progress on threads that weren't abandoned when those calls began."""
@@ -81,6 +85,8 @@ class AbandonedThreads:
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call. An adapter reports its own tools with `add_tool`."""
         self._awaited.discard(call)
+        if error is not None and self._cancellation.open_job(call.name):
+            self._failed.add(call)
         if is_cancel(error) and self._cancellation.open_job(call.name) and is_of_program(call.caller.scope, call.label):
             self._cancelled.add(call)
 
@@ -89,6 +95,18 @@ class AbandonedThreads:
         if self._cancellation.open_job(step):
             self._tools.add(_Tool(scope, label, step))
 
+    async def wait_for_earlier(self, call: Call) -> bool:
+        """Wait for the threads of a step's earlier attempts and of equal failed calls. Return whether they've ended."""
+        if self._failed:
+            self._failed = {each for each in self._failed if self._cancellation.open_job(each.name)}
+        for name in [call.name, *(each.name for each in self._failed if each.digest == call.digest)]:
+            if self._cancellation.open_job(name) and call.runs_program:
+                await self._cancellation.wait_for_jobs(name)
+                await self._suspension.check_not_over()
+                if self._cancellation.open_job(name):
+                    return False
+        return True
+
     async def wait_before(self, call: Call) -> None:
         """Let a cleanup wait for the abandoned steps, and any other effect for those that are effects too."""
         if not (self._blocking or self._cancelled or self._tools):
@@ -96,18 +114,16 @@ class AbandonedThreads:
         run = call.caller.scope.run
         until_s = run.loop.time() + THREAD_STEPS_S
         while not self._suspension.over.done() and (earlier := self._still_ahead_of(call) or self._tool_ahead_of(call)):
-            if run.loop.time() < until_s:
-                await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
-                continue
-            if isinstance(earlier, _Tool):
-                self._tools.discard(earlier)
-            else:
-                self._blocking.pop(earlier, None)
-                self._cancelled.discard(earlier)
-            run.replay.notes.warn(
-                f"{call.label} no longer waits for the cancelled step {earlier.label}, which still works on a thread "
-                f"after {THREAD_STEPS_S:g} seconds. Check in which order they have taken effect"
-            )
+            if run.loop.time() >= until_s:
+                problem = Conflict(
+                    f"{call.label} is refused, since the cancelled step {earlier.label} still works on a thread after "
+                    f"{THREAD_STEPS_S:g} seconds, and could take effect after it",
+                    reason=Reason.RUN_CONFLICT,
+                    metadata={"step": earlier.label},
+                    advice="Retry the run once that thread has ended, and give the call on that thread a timeout.",
+                )
+                await refuse(call.caller.scope, problem)
+            await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
     def _still_ahead_of(self, call: Call) -> Call | None:
         scope = call.caller.scope

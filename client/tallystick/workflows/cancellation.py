@@ -35,7 +35,7 @@ from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Cancelled, Suspended
 
 THREAD_STEPS_S: Final = 600.0
-"""How long the cleanup after a cancel, and the end of any run, wait for a step that still works on a thread."""
+"""How long a cleanup, a further attempt and the end of a run wait for a step that still works on a thread."""
 
 SLOW_REPLAY_S: Final = 60.0
 """How long a cancel waits for the next call of a replay that has not yet come as far as the run had."""
@@ -182,8 +182,9 @@ class Cancellation:
         if (task := self._tasks.pop(call.name, None)) and not (self._code.is_blocking or call.caller.scope.inside):
             self._last_call_s[task] = self._loop.time()
         self.rests(call)
-        if call.name in self._jobs and not (is_cancel(error) or self.is_delivered):
-            self._leave_jobs(call.name, is_meant=error is None and call.attempts <= 1)
+        is_awaited = is_cancel(error) or self.is_delivered or (error is not None and call.runs_program)
+        if call.name in self._jobs and not is_awaited:
+            self._leave_jobs(call.name, is_meant=error is None and (call.runs_program or call.attempts <= 1))
         if call.key in self._open:
             del self._open[call.key]
             self._returned, self._returned_s = self._returned + 1, self._loop.time()

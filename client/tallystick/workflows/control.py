@@ -147,6 +147,9 @@ class WorkflowControl:
             call.has_paused = True
         return self._delays.failed_attempts(call)
 
+    async def wait_for_threads(self, call: Call) -> bool:
+        return await self.abandoned.wait_for_earlier(call)
+
     @contextmanager
     def attempting(self, call: Call) -> Iterator[None]:
         with self.ending.attempting(call), self.abandoned.attempting(call):

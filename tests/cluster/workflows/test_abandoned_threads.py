@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -129,13 +130,64 @@ async def test_after_a_race_only_effects_wait(execute, how):
 async def test_that_wait_has_a_limit(execute, monkeypatch):
     async def body(agent):
         await agent.first(work=asyncio.to_thread(book), late=deadline())
-        await release()
-        may_finish.set()
+        try:
+            await release()
+        finally:
+            may_finish.set()
 
     monkeypatch.setattr(abandoned_threads, "THREAD_STEPS_S", 0.1)
-    info = await execute(body)
-    assert effects == ["begun", "released", "booked"]
-    assert ["no longer waits for the cancelled step" in each for each in info.warnings] == [True]
+    with pytest.raises(tallystick.Conflict) as refused:
+        await execute(body)
+    assert (effects, refused.value.reason) == (["begun", "booked"], tallystick.Reason.RUN_CONFLICT)
+
+
+def times_out_once(attempts):
+    """Return a step whose first attempt exceeds its time limit on a thread."""
+
+    @tallystick.step(timeout_s=WITHIN_S, attempts=attempts, backoff=0)
+    async def rebuild():
+        if effects:
+            effects.append("again")
+            return
+        job = asyncio.ensure_future(asyncio.to_thread(slow_booking))
+        await until(lambda: effects)
+        job.cancel()
+        PROGRAM["on_timeout"]()
+        raise TimeoutError
+
+    return rebuild
+
+
+@pytest.mark.parametrize("again", ["attempt", "plain attempt", "call", "run"])
+async def test_nothing_repeats_a_step_beside_the_thread_that_it_has_left(execute, folder, again):
+    rebuild, PROGRAM["on_timeout"] = times_out_once(2 if "attempt" in again else 1), may_finish.set
+
+    async def body(_agent):
+        for _ in range(2 if again == "call" else 1):
+            with suppress(TimeoutError):
+                await rebuild()
+
+    if again == "plain attempt":
+        async with tallystick.connect(folder, timeout_s=60) as client:
+            await client.agent("plain").run(body)
+    for _ in range({"plain attempt": 0, "run": 2}.get(again, 1)):
+        await execute(body)
+    assert effects == ["begun", "booked", "again"]
+
+
+async def test_a_step_fails_if_that_thread_takes_too_long(execute, monkeypatch):
+    async def body(_agent):
+        try:
+            await times_out_once(2)()
+        finally:
+            may_finish.set()
+
+    PROGRAM["on_timeout"] = lambda: None
+    monkeypatch.setattr(cancellation, "THREAD_STEPS_S", 0.1)
+    with pytest.raises(TimeoutError):
+        await execute(body)
+    await until(lambda: "booked" in effects)
+    assert effects == ["begun", "booked"]
 
 
 @pytest.mark.parametrize("is_shielded", [True, False])

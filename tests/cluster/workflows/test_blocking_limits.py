@@ -253,6 +253,7 @@ async def test_a_thread_that_outlasts_its_timeout_keeps_the_permit(tmp_path, fun
 
 async def test_a_thread_that_hangs_loses_its_permit(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(permits, "PERMIT_THREAD_S", 0.01)
+    monkeypatch.setattr("tallystick.workflows.cancellation.THREAD_STEPS_S", 0.01)
     async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
         await client.agent("a").run(outlasting_a_timeout)
         _may_end.set()

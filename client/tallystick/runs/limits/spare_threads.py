@@ -16,6 +16,8 @@ from tallystick.runs.limits.limit_block import AROUND
 MODEL_JOBS: Final[ContextVar[set[Future[object]] | None]] = ContextVar("tallystick_model_jobs", default=None)
 """The `jobs` of the permit for the last model call of a graph. Its code has no scope, so `AROUND` lacks that permit."""
 
+_STEP_JOBS: Final[ContextVar[tuple[set[Future[object]], ...]]] = ContextVar("tallystick_step_jobs", default=())
+
 REPLACED_THREADS: Final = 256
 """At most this many threads of a worker stand in for those of plain tools and graph nodes that wait."""
 
@@ -26,6 +28,17 @@ _of_loop: Final[WeakValueDictionary[int, SpareThreads]] = WeakValueDictionary()
 def spare_threads(loop: asyncio.AbstractEventLoop) -> SpareThreads:
     """Return the spare threads of a loop. The first call wraps its `run_in_executor`."""
     return _of_loop.get(id(loop)) or _of_loop.setdefault(id(loop), SpareThreads(loop))
+
+
+@contextmanager
+def collecting_jobs(jobs: set[Future[object]]) -> Iterator[None]:
+    """Keep in `jobs` what threads of the default pool are doing for the code in the block."""
+    spare_threads(asyncio.get_running_loop())
+    _STEP_JOBS.set((*(outer := _STEP_JOBS.get()), jobs))
+    try:
+        yield
+    finally:
+        _STEP_JOBS.set(outer)
 
 
 class SpareThreads:
@@ -77,6 +90,7 @@ class SpareThreads:
         scope, around, context, job = CURRENT.get(), AROUND.get(), copy_context(), Future[object]()
         unclaimed = {job: True}
         holders = [jobs for jobs in (around[-1].jobs if around else None, MODEL_JOBS.get()) if jobs is not None]
+        holders += _STEP_JOBS.get()
 
         def run_once() -> object:
             if not unclaimed.pop(job, False):

@@ -21,7 +21,6 @@ from tallystick._model.log import Consistency
 from tallystick.errors import NotFound
 from tallystick.runs.call import Call
 from tallystick.runs.identity import IN_LOOP, call_digest, call_name
-from tallystick.runs.labels import is_of_program
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.retries.failures import call_after
@@ -140,7 +139,7 @@ class EffectKeys:
         self.ends(call.name)
 
     def _may_have_used_key(self, call: Call) -> bool:
-        if not (call.step and (call.step.step.is_tool or is_of_program(call.caller.scope, call.label))):
+        if not (call.step and call.runs_program):
             return False
         # A replay can cancel a call before it has made it again.
         stored = self._replay.stored.get(call.name) if call.name not in self._failed else None
