@@ -28,6 +28,8 @@ class Since(enum.IntEnum):
     """Retention keeps the mutations that have begun the steps of runs."""
     MESSAGES_TO_RUNS = 9
     """A message can be for one run of an agent."""
+    RUN_EDIT_TURNS = 9
+    """The edits that runs make to one context take turns."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

@@ -18,7 +18,7 @@ from collections.abc import (
     ValuesView,
 )
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from tallystick._blocking.portal import Portal, SyncIterator
 from tallystick._model.consistency import Consistency
@@ -52,6 +52,7 @@ from tallystick.contexts.views.kinds import Slot
 from tallystick.contexts.views.list import ListView
 from tallystick.contexts.views.map import MapView
 from tallystick.contexts.views.register import RegisterView
+from tallystick.contexts.views.root import ABSENT
 from tallystick.contexts.views.set import Element, SetView
 from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.text_anchor import TextAnchor
@@ -66,11 +67,13 @@ class SyncContext:
     """A shared document with a live local replica. Created by `Client.context`; used as `with`.
 
     Edits change the local replica at once and never wait; they are sent in the background. `flush` waits until they are
-    stored. The end of the block waits until one node has them, and until a majority has them if one is in reach.
+    stored. The end of the block waits until a majority has them. With `ack="local"` one node is enough, and with a
+    local store none is needed.
 
     Raises, at the end of the block:
         Unavailable: edits are lost, since no node received them in time, and there is no local store. If they were
             sent, so that a node may have stored them, the error is also `Undecided`.
+        Undecided: only one node is known to have the edits. It passes them on when it can, so don't repeat them.
         Refused: an edit was refused since the last flush, and there is no `on_refused` callback.
 
     Example:
@@ -653,7 +656,7 @@ class SyncPresence:
 class SyncMapView(MutableMapping[str, Value]):
     """A root as a map, with the methods of a dict. Keys are sorted.
 
-    Each value that is read is a copy: changing it does not change the map. Set the key again instead.
+    The lists and dicts that you read can't be changed in place. Set the key again instead.
 
     Example:
         tasks = context.map("tasks")
@@ -691,12 +694,20 @@ class SyncMapView(MutableMapping[str, Value]):
         return self._portal.call(lambda: self._inner.__repr__())
 
     def to_dict(self) -> dict[str, Value]:
-        """Return the content as a dict."""
+        """Return a copy of the content as a dict."""
         return self._portal.call(lambda: self._inner.to_dict())
 
     def below(self, path: str) -> dict[str, Value]:
         """Return the values whose keys start with this path and a `/`, by the remaining key."""
         return self._portal.call(lambda: self._inner.below(path))
+
+    def pop(self, key: str, default: Any = ABSENT) -> Any:
+        """Remove a key and return its value, as `dict.pop` does. You can change that value."""
+        return self._portal.call(lambda: self._inner.pop(key, default))
+
+    def setdefault(self, key: str, default: ValueLike = None) -> Value:
+        """Set a key unless it exists, and return its value."""
+        return self._portal.call(lambda: self._inner.setdefault(key, default))
 
     def update(self, *others: Mapping[str, ValueLike] | Iterable[tuple[str, ValueLike]], **items: ValueLike) -> None:  # type: ignore[override]
         """Set several keys in one edit, as `dict.update` does. If one value is invalid, none is set."""
@@ -722,6 +733,8 @@ class SyncMapView(MutableMapping[str, Value]):
 
 class SyncListView(MutableSequence[Value]):
     """A root as a list, with the methods of a Python list.
+
+    The lists and dicts that you read can't be changed in place. Assign the item again instead.
 
     Raises:
         Invalid: `INVALID_VALUE`, `TOO_DEEP` or `TOO_LARGE`: a value that can't be stored; `TYPE_CLASH`: the root has
@@ -782,10 +795,14 @@ class SyncListView(MutableSequence[Value]):
         """Add all values at the end, in one edit."""
         self._portal.call(lambda: self._inner.extend(values))
 
+    def pop(self, index: int = -1) -> Value:
+        """Remove an item and return it. You can change that value."""
+        return self._portal.call(lambda: self._inner.pop(index))
+
     def move(self, index: int, to: int) -> None:
         """Move an item, in one edit, so that `to` is its new index.
 
-        If two replicas move the same item at once, the list contains it twice.
+        If two replicas move the same item at once, the list contains it twice, and `Context.overlaps` reports that.
         """
         self._portal.call(lambda: self._inner.move(index, to))
 
@@ -858,13 +875,26 @@ class SyncTextView:
         """Replace the characters from `start` up to, but not including, `stop`, in one edit."""
         self._portal.call(lambda: self._inner.replace(start, stop, text))
 
-    def set(self, text: str) -> None:
-        """Change the content to this text by replacing the words that differ, so that concurrent edits are kept.
+    def set(self, text: str, *, base: str | None = None) -> None:
+        """Rewrite the text, and keep what others have changed since you read it.
 
-        If two replicas change the same word, the text has both new words side by side, and `Context.overlaps` reports
-        that. In scripts without spaces, such as Chinese, single characters are replaced.
+        Only the words in which `text` differs from `base` are replaced. In scripts without spaces, such as Chinese,
+        single characters are. If another replica changes the same word at the same time, the text has both new words
+        side by side, and `Context.overlaps` reports that.
+
+        Example:
+            seen = str(notes)
+            notes.set(proofread(seen), base=seen)
+
+        Args:
+            base: the text from which `text` was made. The default is what you have last read or set through this
+                open context, with your own edits since, or what the run has last got from `Agent.read_context`. If
+                there is none, the whole text is replaced. Pass it if another task may read the text meanwhile.
+
+        Raises:
+            Conflict: `MERGE_CONFLICT`: someone else has changed the same words since. Nothing was changed.
         """
-        self._portal.call(lambda: self._inner.set(text))
+        self._portal.call(lambda: self._inner.set(text, base=base))
 
     def anchor(self, index: int) -> SyncTextAnchor:
         """Return a position that moves along with all edits, to insert text there later. The index is as in a slice."""
@@ -1080,7 +1110,7 @@ class SyncRegisterView:
 class SyncBoardView(Mapping[str, dict[str, Value]]):
     """A root as a task board: a mapping from tasks to their fields.
 
-    The fields that are read are a copy: changing them does not change the board. Call `set` instead.
+    The fields that you read can't be changed in place. Call `set` instead.
 
     Example:
         board = context.board("tasks")

@@ -729,6 +729,7 @@ class SyncClient:
         seed: Mapping[str, JSONLike] | bytes | None = None,
         store: str | Path | None = None,
         after: Cursor | None = None,
+        ack: Literal["quorum", "local"] = "quorum",
         timeout_s: float | None = None,
     ) -> SyncContext:
         """Open a shared context, which is a document that several agents can edit at the same time.
@@ -753,6 +754,9 @@ class SyncClient:
             store: A file for the local copy, so that unsent edits outlive the process. The default is a file in the
                 client's `data_folder`, or memory if the client has no such folder.
             after: A `Cursor`, for example from another agent. Opening waits until the local copy has reached it.
+            ack: What the end of the block needs if there is no local store. With "quorum", it raises `Undecided` unless
+                a majority of the nodes has the edits. With "local", one node is enough, as in a partition, but the
+                edits are lost if that node never comes back.
             timeout_s: The time limit in seconds for opening, and the default for later calls of the context.
 
         Raises, when it is opened:
@@ -765,7 +769,7 @@ class SyncClient:
         return SyncContext(
             self._portal,
             self._inner.context(
-                name, create=create, schema=schema, seed=seed, store=store, after=after, timeout_s=timeout_s
+                name, create=create, schema=schema, seed=seed, store=store, after=after, ack=ack, timeout_s=timeout_s
             ),
         )
 

@@ -20,7 +20,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick.agents.agent import Agent
 from tallystick.contexts.changes import Change
 from tallystick.contexts.changes_since import changes_between, changes_since
-from tallystick.contexts.delivery import Ack, Delivery
+from tallystick.contexts.delivery import Ack, ClosingAck, Delivery
 from tallystick.contexts.node_records import BlameLine, Edit, Overlap, Version
 from tallystick.contexts.presence import Presence, ReplicaPresence
 from tallystick.contexts.registry import Contexts
@@ -68,11 +68,13 @@ class Context:
     """A shared document with a live local replica. Created by `Client.context`; used as `async with`.
 
     Edits change the local replica at once and never wait; they are sent in the background. `flush` waits until they are
-    stored. The end of the block waits until one node has them, and until a majority has them if one is in reach.
+    stored. The end of the block waits until a majority has them. With `ack="local"` one node is enough, and with a
+    local store none is needed.
 
     Raises, at the end of the block:
         Unavailable: edits are lost, since no node received them in time, and there is no local store. If they were
             sent, so that a node may have stored them, the error is also `Undecided`.
+        Undecided: only one node is known to have the edits. It passes them on when it can, so don't repeat them.
         Refused: an edit was refused since the last flush, and there is no `on_refused` callback.
 
     Example:
@@ -89,6 +91,7 @@ class Context:
         origin: DocumentSource,
         store: Store,
         *,
+        ack: ClosingAck = "quorum",
         timeout_s: float,
     ) -> None:
         self._calls, self._contexts = calls, contexts
@@ -103,7 +106,7 @@ class Context:
         )
         patience_s = min(OFFLINE_AFTER_S, timeout_s / 2)
         self._link = SyncLink(calls, contexts, writers, origin, self._state, store, patience_s=patience_s)
-        self._delivery = Delivery(self.name, self._state, store, self._link.status, self._link.seek_majority)
+        self._delivery = Delivery(self.name, self._state, store, self._link.status, self._link.seek_majority, ack)
         self._stored = StoredContext(calls, contexts, origin.ref, actor=origin.actor)
         self._past = SnapshotReader(calls, origin.ref)
         self._presence = ReplicaPresence(
@@ -267,15 +270,17 @@ class Context:
             Overloaded: too many edits wait for a majority.
             Invalid: the edit is larger than 1 MiB; it was undone.
         """
-        return Transaction(self, self._state.replica.transaction(cause))
+        return Transaction(self, self._views, self._state.replica.transaction(cause))
 
     def undo(self) -> bool:
         """Undo the last local transaction, but no edits of others. Return False if there is none."""
-        return self._state.replica.undo()
+        with self._views.reverting():
+            return self._state.replica.undo()
 
     def redo(self) -> bool:
         """Redo what was undone last. Return False if there is nothing to redo, or if there were edits since."""
-        return self._state.replica.redo()
+        with self._views.reverting():
+            return self._state.replica.redo()
 
     async def flush(self, *, ack: Ack = "quorum", timeout_s: float | None = None) -> Cursor | None:
         """Wait until all edits made so far are stored as safely as `ack` demands.
@@ -451,6 +456,7 @@ class Context:
                 "the content was restored, but this replica has not received it yet", metadata={"idempotency_key": key}
             ) from None
         self._state.replica.forget_undo()
+        self._views.forget_reads()
         return changed
 
     async def show(self, at: At, *, timeout_s: float | None = None) -> JSON:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, Literal
@@ -13,14 +12,13 @@ from tallystick.contexts.store import Store
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.errors import Invalid, NotFound, TallystickError, Unavailable, Undecided
 
-logger: Final = logging.getLogger(__name__)
-
 CLOSE_S: Final = 2.0
 """How long closing waits until a node has stored the local edits, if they are in a local store or the block raised."""
 MAJORITY_S: Final = 0.25
 """How long closing then waits for a majority, before it checks whether one is in reach."""
 
 Ack = Literal["disk", "local", "quorum"]
+ClosingAck = Literal["local", "quorum"]
 
 
 class UndecidedEdits(Undecided, Unavailable):
@@ -29,7 +27,7 @@ class UndecidedEdits(Undecided, Unavailable):
     @property
     def advice(self) -> str:
         """What to do next, in one sentence."""
-        return "Open the context again, and look for the edits before you repeat them."
+        return self._advice or "Open the context again, and look for the edits before you repeat them."
 
 
 class Delivery:
@@ -37,6 +35,7 @@ class Delivery:
 
     Args:
         name: name of the context, for errors.
+        ack: how safely the edits must be stored when the block ends, unless there is a local store.
         seek_majority: moves the stream to a node with a leader, and returns whether there is one.
     """
 
@@ -47,7 +46,11 @@ class Delivery:
         store: Store,
         status: SyncStatus,
         seek_majority: Callable[[], Awaitable[bool]],
+        ack: ClosingAck,
     ) -> None:
+        if ack not in ("local", "quorum"):
+            raise Invalid(f'ack must be "quorum" or "local", not {ack!r}', metadata={"field": "ack"})
+        self._needs_majority = ack == "quorum"
         self._name, self._state, self._store, self._status = name, state, store, status
         self._seek_majority = seek_majority
 
@@ -87,7 +90,7 @@ class Delivery:
         state.refusals.raise_first()
 
     async def finish(self, timeout_s: float, *, has_failed: bool) -> TallystickError | None:
-        """Wait until a node has all edits. Return an error if some may be lost, or were refused unnoticed.
+        """Wait until all edits are stored. Return an error if some may be lost, or were refused unnoticed.
 
         Args:
             has_failed: the context is closed because of an error, so waiting long would only delay it.
@@ -102,24 +105,25 @@ class Delivery:
             return state.refusals.unheard()
         if state.outbox.unreceived:
             return self._unreceived()
-        if len(state.outbox) and state.error is None:
-            logger.warning(
-                "the context %r was closed with %d edits that only one node is known to have; they are lost if that "
-                "node never rejoins the cluster. Call `flush` to wait for a majority, or use a local store",
-                self._name,
-                len(state.outbox),
+        if self._needs_majority and (unsent := len(state.outbox)) and not isinstance(state.error, NotFound):
+            return UndecidedEdits(
+                f"only one node is known to have {unsent} edits of {self._name!r}. The others get them once they reach "
+                "that node, but they are lost if it never comes back",
+                metadata={"unsent": str(unsent), "undecided": str(unsent)},
+                advice="Don't repeat these edits. To edit through a partition, open the context with a local store, or "
+                'with ack="local".',
             )
         return state.refusals.unheard()
 
     async def _until_majority(self, *, is_hurried: bool) -> None:
-        """Wait for a majority while one is in reach: the node that has the edits may have been removed."""
+        """Wait for a majority. If none is needed, wait only while one is in reach: the node may have been removed."""
         state = self._state
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(MAJORITY_S):
                     await state.until(lambda: state.is_synced_by_node and not len(state.outbox))
                 return
-            if is_hurried or not await self._seek_majority():
+            if is_hurried or not (await self._seek_majority() or self._needs_majority):
                 return
 
     def _unreceived(self) -> Unavailable:

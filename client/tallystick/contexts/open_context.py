@@ -11,6 +11,7 @@ from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSONLike, decode, encode
 from tallystick._shared.calls import ClientCalls
 from tallystick.contexts.context import Context
+from tallystick.contexts.delivery import ClosingAck
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.seed import seed_of
 from tallystick.contexts.sqlite_store import SqliteStore
@@ -40,6 +41,7 @@ class ContextFactory:
         seed: Mapping[str, JSONLike] | bytes | None,
         store: str | Path | None,
         after: Cursor | None,
+        ack: ClosingAck,
         timeout_s: float | None,
     ) -> Context:
         """Return a context that is not open yet; see `Client.context`."""
@@ -52,7 +54,9 @@ class ContextFactory:
             after=after,
         )
         limit_s = self.calls.timeout_s if timeout_s is None else timeout_s
-        return Context(self.calls, self.contexts, self.writers, origin, self._store(name, store), timeout_s=limit_s)
+        return Context(
+            self.calls, self.contexts, self.writers, origin, self._store(name, store), ack=ack, timeout_s=limit_s
+        )
 
     def _store(self, name: str, path: str | Path | None) -> Store:
         if path is None and self.data_folder is not None:

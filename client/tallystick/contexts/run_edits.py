@@ -1,10 +1,13 @@
 """`Agent.edit_context` and `Agent.read_context`: the recorded calls of a workflow on a shared context.
 
-    refresh the replica -> call the function -> store its update in a note -> send it -> store the result
+    refresh the replica in a turn -> call the function -> store its update in a note -> send it -> store the result
 
 A later execution that finds the note sends the same update, which a document takes only once. The function is called
 again only if the nodes will never have that update. A writer id is used again only after its update is acknowledged,
 so no two updates that leave a worker have the same ids.
+
+The nodes merge an update only in its turn. If that has ended and a node that is out of reach may have the update, it
+must not be made again, so it is sent without a turn. Its note says so first, or a later worker could make it again.
 """
 
 from __future__ import annotations
@@ -24,14 +27,14 @@ from tallystick._util.context_variables import setting
 from tallystick.contexts.edit_functions import deep_digest, input_digests, name_of
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.run_replica import BACKUP_PAUSE_S, Draft, RunReplica
-from tallystick.contexts.unread_changes import own_values, warn_of_overlaps, warn_of_unread_changes
-from tallystick.contexts.views.edit_record import RECORD, EditRecord
+from tallystick.contexts.views.edit_record import RECORD, EditRecord, refused
 from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Undecided
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.identity import EDIT_CONTEXT, READ_CONTEXT
 from tallystick.runs.notes import EDIT, Note, Notes
-from tallystick.runs.pitfalls import differing, warn_once
+from tallystick.runs.pitfalls import differing
+from tallystick.runs.refusals import refuse
 from tallystick.runs.retry import is_ordinary, mark_ordinary
 from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope
@@ -45,9 +48,11 @@ KEPT_REPLICAS: Final = 32
 """A client keeps the replicas of this many contexts between the calls of its runs."""
 
 _ATTEMPTS: Final = 5
-"""One call makes at most this many updates, if the nodes refuse them."""
+"""One call makes at most this many updates, if the nodes refuse them or their turns end."""
 _PATIENCE_S: Final = 45.0
 """The time limit of a request. It outlasts a compaction, even one whose node has died."""
+_END_TURN_S: Final = 2.0
+"""The time limit for ending a turn that has no update."""
 
 _functions: Final[WeakKeyDictionary[Scope, dict[str, str]]] = WeakKeyDictionary()
 """For each scope, the name or text of the function that has used a key."""
@@ -58,7 +63,7 @@ class RunEdits:
 
     def __init__(self, calls: ClientCalls, contexts: Contexts, namespace: str) -> None:
         self._calls, self._contexts, self._namespace = calls, contexts, namespace
-        self._writers = WriterIdClient(calls)
+        self._writers, self._holder = WriterIdClient(calls), calls.runtime.new_key()
         self._replicas: dict[str, RunReplica] = {}
         self._unconfirmed: WeakKeyDictionary[Notes, dict[Note, None]] = WeakKeyDictionary()
 
@@ -111,15 +116,14 @@ class RunEdits:
         def watched(draft: Draft) -> object:
             before = input_digests(function)
             result = function(draft)
-            cast("EditRecord", RECORD.get()).read_new_values()
             if changed := differing(before, input_digests(function)):
-                problem = (
+                error = Invalid(
                     f"the function of agent.edit_context in workflow {execution.run.workflow} changed "
                     f"{', '.join(changed)}. A replay skips the function and would lose that change. Return the value"
+                    + (". If another thread has made the change, give the function a copy" if is_in_pool else "")
                 )
-                if not is_in_pool:  # Otherwise another thread may have made the change.
-                    raise Invalid(problem)
-                warn_once(problem)
+                raise refused(error) if is_in_pool else error
+            cast("EditRecord", RECORD.get()).finish()
             return result
 
         def make(call: Call) -> Awaitable[JSON]:
@@ -127,7 +131,7 @@ class RunEdits:
                 del effect_key
                 # A pause of the agent waits for the block, so it never holds up the turns of other runs.
                 async with execution.gate.step(may_join=True), self._turn(name):
-                    return await self._edit_once(execution, digest_of(call.name), name, watched)
+                    return await self._edit_once(execution, scope, digest_of(call.name), name, watched)
 
             return replay.store(call, effect)
 
@@ -138,38 +142,43 @@ class RunEdits:
             execution.context_reads.forget(name)
         return result
 
-    async def _edit_once(self, execution: Execution, key: str, name: str, function: Callable[[Draft], object]) -> JSON:
+    async def _edit_once(
+        self, execution: Execution, scope: Scope, key: str, name: str, function: Callable[[Draft], object]
+    ) -> JSON:
         notes = execution.run.replay.notes
         await self._settle(execution, name, but=(note := notes.get(EDIT, key)))
         if note is not None and await self._send(notes, note, may_repeat=True) is None:
             return cast("JSON", note.value["result"])
+        reads = execution.context_reads
+        if reads.own_values is None:
+            reads.own_values = {each for note in notes.of_kind(EDIT) for each in note.value.get("values", ())}
         for _ in range(_ATTEMPTS):
             replica = await self._replica_to_edit(execution, name)
             replica.take_writer(self._writers.take_kept(name))
             unused = replica.kept_writer()
             try:
-                with setting(RECORD, record := EditRecord(keeps_replacements=name in execution.context_reads)):
+                with setting(RECORD, record := EditRecord(scope, name, reads.content_of(name), reads.own_values)):
                     update, result = replica.edit(function)
+                await _check_opened_tasks(execution, replica.info.guid, record)
             except Exception:
                 self._writers.keep(name, unused)
+                await self._end_turn(name, replica)
                 raise
-            await _warn_of_vain_edits(execution, replica.info.guid, record, result)
             refusal = None
             if update:
                 request = context_pb2.EditForRunRequest(
                     guid=replica.info.guid, epoch=replica.info.epoch, writer=replica.writer, update=update
                 )
-                stored = base64.b64encode(request.SerializeToString()).decode()
-                value: dict[str, JSON] = {"context": name, "request": stored, "result": result}
-                if replacements := [*record.replacements.values()]:
-                    warn_of_unread_changes(execution, name, replacements)
-                    value["values"] = [*own_values(name, replacements)]
-                note = notes.add(EDIT, key, value)
-                refusal = await self._send(notes, note, may_repeat=False)
+                request.turn, request.end_clock = replica.turn, replica.kept_writer().clock
+                value: dict[str, JSON] = {"context": name, "request": _as_text(request), "result": result}
+                if record.new_values:
+                    value["values"] = [*record.new_values]
+                refusal = await self._send(notes, notes.add(EDIT, key, value), may_repeat=False)
+            else:
+                await self._end_turn(name, replica)
             if refusal is None:
+                reads.own_values.update(record.new_values)
                 self._writers.keep(name, replica.kept_writer())
-                if update and record.rewritten_roots:
-                    await warn_of_overlaps(notes, name, replica, record.rewritten_roots)
                 self._keep_replica(name, replica)
                 return result
         raise cast("Refused", refusal)
@@ -190,16 +199,16 @@ class RunEdits:
                 self._unconfirmed[notes].pop(note, None)
 
     async def _replica_to_edit(self, execution: Execution, name: str) -> RunReplica:
-        """Return a fresh replica. A missing context is created, unless this run has used it, so it was deleted."""
+        """Return a fresh replica, in a turn. A missing context is created, unless this run has used it."""
         replica = self._take_replica(name)
         try:
-            await replica.refresh(_PATIENCE_S)
+            await replica.refresh(_PATIENCE_S, turn_holder=self._holder)
         except NotFound:
             edits = execution.run.replay.notes.of_kind(EDIT)
             if has_used(execution, name) or any(note.value["context"] == name for note in edits):
                 raise
             await self._contexts.create(name, exist_ok=True)
-            await replica.refresh(_PATIENCE_S)
+            await replica.refresh(_PATIENCE_S, turn_holder=self._holder)
         await record_use(execution, name, replica.info.guid)
         return replica
 
@@ -221,7 +230,8 @@ class RunEdits:
         request = context_pb2.EditForRunRequest(
             context=self._ref(name), actor=self._calls.actor, time_unix_ms=self._calls.runtime.unix_ms()
         )
-        request.MergeFromString(base64.b64decode(note.value["request"], validate=True))
+        stored = context_pb2.EditForRunRequest.FromString(base64.b64decode(note.value["request"], validate=True))
+        request.MergeFrom(stored)
         try:
             answer = await self._calls.change(lambda node: node.contexts.EditForRun, request, retry)
             while answer.outcome == context_pb2.RUN_EDIT_OUTCOME_DELAYED:
@@ -238,12 +248,29 @@ class RunEdits:
             if answer.outcome == context_pb2.RUN_EDIT_OUTCOME_STORED:
                 del self._unconfirmed[notes][note]
                 return None
-            if answer.outcome != context_pb2.RUN_EDIT_OUTCOME_OUTDATED:
+            if answer.outcome == context_pb2.RUN_EDIT_OUTCOME_LATE and (may_repeat or retry.maybe_applied):
+                stored.ClearField("turn")
+                del self._unconfirmed[notes][note]
+                notes.replace(EDIT, note.key, {**note.value, "request": _as_text(stored)})
+                return await self._send(notes, cast("Note", notes.get(EDIT, note.key)), may_repeat=True)
+            if answer.outcome not in (context_pb2.RUN_EDIT_OUTCOME_OUTDATED, context_pb2.RUN_EDIT_OUTCOME_LATE):
                 raise _undecided(name, "the node no longer has the history that the edit belongs to")
-            refusal = Conflict(f"context {name!r} was compacted during the edit", reason=Reason.EPOCH_CONFLICT)
+            refusal = Conflict(
+                f"context {name!r} was compacted during the edit, or the edit took longer than its turn",
+                reason=Reason.EPOCH_CONFLICT,
+                advice="Nothing was changed. Let the function only edit, and repeat the call.",
+            )
         del self._unconfirmed[notes][note]
         await notes.forget([note])
         return refusal
+
+    async def _end_turn(self, name: str, replica: RunReplica) -> None:
+        if replica.turn:
+            request = context_pb2.EditForRunRequest(
+                context=self._ref(name), actor=self._calls.actor, guid=replica.info.guid, turn=replica.turn
+            )
+            with suppress(TallystickError):  # It also ends by itself.
+                await self._calls.change(lambda node: node.contexts.EditForRun, request, self._calls.retry(_END_TURN_S))
 
     @asynccontextmanager
     async def _turn(self, name: str) -> AsyncGenerator[None]:
@@ -262,24 +289,23 @@ class RunEdits:
         return context_pb2.ContextRef(namespace=self._namespace, name=name)
 
 
-async def _warn_of_vain_edits(execution: Execution, guid: bytes, record: EditRecord, result: JSON) -> None:
-    """Call this before the edit is sent, since others may finish its tasks at once."""
-    notes = execution.run.replay.notes
-    for root in record.roots_with_lost_changes(result):
-        notes.warn(
-            f"the function of agent.edit_context has changed a value that it had read from {root!r}. That value is a "
-            "copy, so the context doesn't have the change. Write the value back, with `set` or an assignment"
-        )
+async def _check_opened_tasks(execution: Execution, guid: bytes, record: EditRecord) -> None:
+    """Refuse an edit that opens a task which nobody could claim."""
     for board, tasks in record.opened.items():
+        finished: list[str] = []
         with suppress(Refused):  # A lead needn't have the right to read the claims.
             log = execution.store.calls.client.agent(claims_agent(guid, board))
             claims = await current_claims(await log.get_state(consistency=Consistency.LINEARIZABLE), None)
-            if any(claims[task].is_finished for task in tasks & claims.keys()):
-                notes.warn(
-                    f"an edit has opened a task on the board {board!r} whose name belongs to a finished task, so "
-                    "nobody can claim it. Give a recurring task a new name each time, such as one with the date. "
-                    "`tallystick context reopen` frees a finished task"
-                )
+            finished = [task for task in tasks & claims.keys() if claims[task].is_finished]
+        if finished:
+            error = Conflict(
+                f"an edit opens the task {min(finished)!r} on the board {board!r}, but its claim is finished, so "
+                "nobody could claim it",
+                reason=Reason.TASK_CLAIMED,
+                metadata={"task": min(finished)},
+                advice="Give a recurring task a new name each time, or free it first with `tallystick context reopen`.",
+            )
+            await refuse(record.scope, error)
 
 
 def _check_needs_no_key(scope: Scope, name: str, label: str) -> None:
@@ -318,6 +344,10 @@ def _check_own_key(scope: Scope, digest: str, name: str, text: str) -> None:
             "Give the one that you have added a key of its own"
         )
     texts[digest] = text
+
+
+def _as_text(request: context_pb2.EditForRunRequest) -> str:
+    return base64.b64encode(request.SerializeToString()).decode()
 
 
 def _undecided(name: str, why: str) -> Undecided:

@@ -9,23 +9,26 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from typing import Any, Final, cast
 
+import pycrdt
+
 from tallystick._model.conversion import to_json
-from tallystick._model.json import JSON, decode, split_pointer
+from tallystick._model.json import JSON, decode
 from tallystick._model.log import Consistency
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._shared.calls import ClientCalls
-from tallystick.agents.reads import PAGE
+from tallystick.contexts.edit_changes import first_id
 from tallystick.contexts.lib0 import read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES
 from tallystick.contexts.replica import NO_WRITER, too_large
 from tallystick.contexts.typed_document import Document, KeyIndex, convert_panics
+from tallystick.contexts.views.root import DELETED, leave_mark
 from tallystick.contexts.views.views import Views
 from tallystick.contexts.writer_ids import KeptWriter, draw
 from tallystick.errors import Corrupt, Invalid
 from tallystick.v1 import context_pb2
 
 BACKUP_PAUSE_S: Final = 0.5
-"""The pause before a request that a backup has delayed is sent again. The nodes limit a backup's time."""
+"""The pause before a request that a backup or another's turn has delayed is sent again. The nodes limit both."""
 
 
 class Draft(Views):
@@ -44,19 +47,22 @@ class RunReplica:
         self._indexes: dict[str, KeyIndex] = {}
         self._cursor, self._own_update = context_pb2.Cursor(), b""
         self.info = context_pb2.ContextInfo()
+        self.turn = b""
+        """The token of the turn that the last refresh has begun. Nodes of 0.4.0 give none."""
 
     @property
     def writer(self) -> int:
         """The id under which `edit` writes."""
         return self._doc.client_id
 
-    async def refresh(self, timeout_s: float) -> None:
-        """Fetch what a majority has now. Raises `NotFound` if the context doesn't exist."""
+    async def refresh(self, timeout_s: float, *, turn_holder: str = "") -> None:
+        """Fetch what a majority has now, in a new turn if there is a holder. Raises `NotFound` without a context."""
         while True:
             request = context_pb2.ReadForRunRequest(
                 context=self._ref, guid=self.info.guid, epoch=self.info.epoch, state_vector=self._doc.get_state()
             )
             request.log, request.number = self._cursor.log, self._cursor.number
+            request.turn_holder = turn_holder
             answer: context_pb2.PullResponse = await self._calls.read(
                 lambda node: cast("Any", partial(self._download, node)),
                 request,
@@ -73,7 +79,7 @@ class RunReplica:
                     if update != self._own_update:  # After any update, the views check their lists again.
                         self._doc.apply_update(update)
             if is_whole or self._clocks() == read_state_vector(answer.cursor.state_vector):
-                self.info, self._cursor = answer.info, answer.cursor
+                self.info, self._cursor, self.turn = answer.info, answer.cursor, answer.turn
                 return
             self.info = context_pb2.ContextInfo()  # This copy has more than the cluster, which was restored.
 
@@ -106,23 +112,16 @@ class RunReplica:
                     returned.close()
                     raise Invalid("the function of agent.edit_context cannot wait: write it with `def` or `lambda`")
                 result = to_json(returned)
+            if made and first_id(made[0]) is None:
+                with self._doc.transaction("edit"):
+                    leave_mark(self._doc, DELETED)
         finally:
             self._doc.unobserve(subscription)
-        (update,) = made or [b""]
+        update = pycrdt.merge_updates(*made) if len(made) > 1 else b"".join(made)
         if len(update) > UPDATE_BYTES:
             raise too_large(len(update))
         self._own_update = update
         return update, result
-
-    async def overlapped_roots(self) -> set[str]:
-        """Return the roots in which the last edit has met another that it hadn't seen. Call this once it is stored."""
-        request = context_pb2.ListOverlapsRequest(context=self._ref, after_number=self._cursor.number, limit=PAGE)
-        # The numbers are those of the leader, which has answered the refresh and merged the edit.
-        page = await self._calls.read(
-            lambda node: node.contexts.ListOverlaps, request, consistency=Consistency.LINEARIZABLE, timeout_s=None
-        )
-        own = (each for each in page.overlaps if each.second.writer == self.writer)
-        return {split_pointer(each.path)[0] for each in own if each.path}
 
     @contextmanager
     def _indexing(self) -> Iterator[None]:

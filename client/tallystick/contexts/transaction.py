@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from tallystick.contexts.context import Context
+    from tallystick.contexts.views.views import Views
 
 
 class Transaction:
@@ -21,8 +22,8 @@ class Transaction:
     then. A task that is started inside the block belongs to it.
     """
 
-    def __init__(self, context: Context, inner: AbstractContextManager[None]) -> None:
-        self._context = context
+    def __init__(self, context: Context, views: Views, inner: AbstractContextManager[None]) -> None:
+        self._context, self._views = context, views
         self._inner = inner
 
     def __enter__(self) -> None:
@@ -31,7 +32,8 @@ class Transaction:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._inner.__exit__(kind, error, trace)
+        with self._views.reverting() if kind else nullcontext():
+            self._inner.__exit__(kind, error, trace)
 
     async def __aenter__(self) -> None:
         self._inner.__enter__()
@@ -39,6 +41,6 @@ class Transaction:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._inner.__exit__(kind, error, trace)
+        self.__exit__(kind, error, trace)
         if kind is None:
             await self._context.flush(ack="disk")

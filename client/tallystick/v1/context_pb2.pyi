@@ -53,9 +53,11 @@ class _RunEditOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RunEdi
     RUN_EDIT_OUTCOME_STORED: _RunEditOutcome.ValueType  # 1
     """a majority has it"""
     RUN_EDIT_OUTCOME_OUTDATED: _RunEditOutcome.ValueType  # 2
-    """its generation ended without it, so the document will never have it"""
+    """its generation or its turn ended without it, so the document will never have it"""
     RUN_EDIT_OUTCOME_DELAYED: _RunEditOutcome.ValueType  # 3
     """a backup is being made, so send it again"""
+    RUN_EDIT_OUTCOME_LATE: _RunEditOutcome.ValueType  # 4
+    """its turn has ended, and a member that doesn't answer may have the update"""
 
 class RunEditOutcome(_RunEditOutcome, metaclass=_RunEditOutcomeEnumTypeWrapper): ...
 
@@ -64,9 +66,11 @@ RUN_EDIT_OUTCOME_UNKNOWN: RunEditOutcome.ValueType  # 0
 RUN_EDIT_OUTCOME_STORED: RunEditOutcome.ValueType  # 1
 """a majority has it"""
 RUN_EDIT_OUTCOME_OUTDATED: RunEditOutcome.ValueType  # 2
-"""its generation ended without it, so the document will never have it"""
+"""its generation or its turn ended without it, so the document will never have it"""
 RUN_EDIT_OUTCOME_DELAYED: RunEditOutcome.ValueType  # 3
 """a backup is being made, so send it again"""
+RUN_EDIT_OUTCOME_LATE: RunEditOutcome.ValueType  # 4
+"""its turn has ended, and a member that doesn't answer may have the update"""
 Global___RunEditOutcome: _TypeAlias = RunEditOutcome  # noqa: Y015
 
 @_typing.final
@@ -1022,7 +1026,10 @@ class PullResponse(_message.Message):
     INFO_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
+    turn: _builtins.bytes
+    """ReadForRun, in the first part: the token of the caller's turn, if it has got one"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader:
         """in the first part"""
@@ -1042,10 +1049,11 @@ class PullResponse(_message.Message):
         info: Global___ContextInfo | None = ...,
         data: _builtins.bytes = ...,
         cursor: Global___Cursor | None = ...,
+        turn: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "header", b"header", "info", b"info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "data", b"data", "header", b"header", "info", b"info"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "data", b"data", "header", b"header", "info", b"info", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1061,6 +1069,7 @@ class ReadForRunRequest(_message.Message):
     STATE_VECTOR_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
+    TURN_HOLDER_FIELD_NUMBER: _builtins.int
     guid: _builtins.bytes
     """The caller's replica. If it has another document or generation, the answer is the whole document."""
     epoch: _builtins.int
@@ -1068,6 +1077,8 @@ class ReadForRunRequest(_message.Message):
     log: _builtins.bytes
     """From the cursor of its last read. The same node can then answer from its update log."""
     number: _builtins.int
+    turn_holder: _builtins.str
+    """If set, the read begins a turn to edit the document, which needs the right to write. It identifies the client."""
     @_builtins.property
     def context(self) -> Global___ContextRef: ...
     def __init__(
@@ -1079,10 +1090,11 @@ class ReadForRunRequest(_message.Message):
         state_vector: _builtins.bytes = ...,
         log: _builtins.bytes = ...,
         number: _builtins.int = ...,
+        turn_holder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "epoch", b"epoch", "guid", b"guid", "log", b"log", "number", b"number", "state_vector", b"state_vector"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "epoch", b"epoch", "guid", b"guid", "log", b"log", "number", b"number", "state_vector", b"state_vector", "turn_holder", b"turn_holder"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1123,6 +1135,8 @@ class EditForRunRequest(_message.Message):
     WRITER_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
     TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    END_CLOCK_FIELD_NUMBER: _builtins.int
     actor: _builtins.str
     guid: _builtins.bytes
     epoch: _builtins.int
@@ -1132,6 +1146,10 @@ class EditForRunRequest(_message.Message):
     update: _builtins.bytes
     time_unix_ms: _builtins.int
     """by the client's clock; informational only"""
+    turn: _builtins.bytes
+    """if set, the update is merged only in this turn; without an update, the turn ends"""
+    end_clock: _builtins.int
+    """with `turn`: the writer's clock after the update, which must have raised it"""
     @_builtins.property
     def context(self) -> Global___ContextRef: ...
     def __init__(
@@ -1144,10 +1162,12 @@ class EditForRunRequest(_message.Message):
         writer: _builtins.int = ...,
         update: _builtins.bytes = ...,
         time_unix_ms: _builtins.int = ...,
+        turn: _builtins.bytes = ...,
+        end_clock: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "context", b"context", "epoch", b"epoch", "guid", b"guid", "time_unix_ms", b"time_unix_ms", "update", b"update", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "context", b"context", "end_clock", b"end_clock", "epoch", b"epoch", "guid", b"guid", "time_unix_ms", b"time_unix_ms", "turn", b"turn", "update", b"update", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -208,7 +208,7 @@ class ContextServiceServicer:
 
     def ReadForRun(self, request, context):
         """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks.
-        While a backup is being made, the answer has neither data nor a cursor, and the client asks again.
+        During a backup or another's turn, the answer has neither data nor a cursor, and the client asks again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

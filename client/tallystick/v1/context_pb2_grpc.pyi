@@ -52,7 +52,7 @@ class ContextServiceStub:
     """Streams changes of the clients' presence states, including departures. The first request is `open`."""
     ReadForRun: _grpc.UnaryStreamMultiCallable[_context_pb2.ReadForRunRequest, _context_pb2.PullResponse]
     """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks.
-    While a backup is being made, the answer has neither data nor a cursor, and the client asks again.
+    During a backup or another's turn, the answer has neither data nor a cursor, and the client asks again.
     """
     EditForRun: _grpc.UnaryUnaryMultiCallable[_context_pb2.EditForRunRequest, _context_pb2.EditForRunResponse]
     """Merges an update that a workflow has stored, and waits for a majority. Any worker may send it any number of times."""
@@ -101,7 +101,7 @@ class ContextServiceAsyncStub(ContextServiceStub):
     """Streams changes of the clients' presence states, including departures. The first request is `open`."""
     ReadForRun: _aio.UnaryStreamMultiCallable[_context_pb2.ReadForRunRequest, _context_pb2.PullResponse]  # type: ignore[assignment]
     """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks.
-    While a backup is being made, the answer has neither data nor a cursor, and the client asks again.
+    During a backup or another's turn, the answer has neither data nor a cursor, and the client asks again.
     """
     EditForRun: _aio.UnaryUnaryMultiCallable[_context_pb2.EditForRunRequest, _context_pb2.EditForRunResponse]  # type: ignore[assignment]
     """Merges an update that a workflow has stored, and waits for a majority. Any worker may send it any number of times."""
@@ -201,7 +201,7 @@ class ContextServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_context_pb2.PullResponse], _abc.AsyncIterator[_context_pb2.PullResponse]]:
         """Reads a document for a workflow: with every edit that a majority had before the call, and none that it lacks.
-        While a backup is being made, the answer has neither data nor a cursor, and the client asks again.
+        During a backup or another's turn, the answer has neither data nor a cursor, and the client asks again.
         """
 
     @_abc_1.abstractmethod

@@ -153,8 +153,8 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
     async def ReadForRun(
         self, request: context_pb2.ReadForRunRequest, context: Context
     ) -> AsyncIterator[context_pb2.PullResponse]:
-        record, parts = await self._contexts().run_edits.read(request, _caller(context, ""))
-        yield context_pb2.PullResponse(header=self._headers.make(), info=messages.context_info(record))
+        record, parts, turn = await self._contexts().run_edits.read(request, _caller(context, ""))
+        yield context_pb2.PullResponse(header=self._headers.make(), info=messages.context_info(record), turn=turn)
         for part in parts:
             yield context_pb2.PullResponse(data=part.data, cursor=part.cursor if part.is_last else None)
 

@@ -124,3 +124,10 @@ WORKER_BYTES: Final = 32 * 1024 * 1024
 
 BACKUP_HOLD_S: Final = 10.0
 """Workflows' reads and edits of contexts wait this long for a backup whose node has gone silent."""
+
+TURN_S: Final = 10.0
+"""Other runs wait this long for the edit of a worker that has gone silent in its turn."""
+TURN_WAIT_S: Final = 0.5
+"""One request waits this long for a turn. Its client then asks again."""
+TURN_DOCUMENTS: Final = 10_000
+"""The leader keeps the turns of this many documents."""

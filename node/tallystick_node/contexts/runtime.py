@@ -75,6 +75,8 @@ class ClusterView:
         voters: returns the node ids of the current voters.
         leads: returns whether this node is the leader.
         version: returns the newest peer version that every member reads.
+        leader: returns the node id of the leader, if one is known.
+        term: returns the current term.
     """
 
     local: LocalNode
@@ -84,6 +86,8 @@ class ClusterView:
     voters: Callable[[], frozenset[str]]
     leads: Callable[[], bool]
     version: Callable[[], int]
+    leader: Callable[[], str | None]
+    term: Callable[[], int]
 
 
 class ContextRuntime:
@@ -116,7 +120,7 @@ class ContextRuntime:
         self.compacting = EpochCompaction(registry, DocumentQueries(self.hub), self.exchange.compare, voters)
         self.maintenance = ContextMaintenance(self.exchange)
         self.run_edits = RunEditService(
-            registry, self.merged, self.hub, self.exchange.compare, self.exchange.fetch_edits, voters
+            registry, self.merged, self.hub, self.exchange, voters, cluster.leader, cluster.version
         )
         self.awaited = AwaitedValues(registry, self.merged, self.hub, self.run_edits)
         self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)
@@ -216,7 +220,9 @@ def _make_exchange(
     dependencies = LinkDependencies(
         cluster.local, hub, hub.presence, epoch_of, seal_of, worker_of, following.create_if_missing, host
     )
-    return ContextExchange(dependencies, cluster.peers, cluster.credentials)
+    return ContextExchange(
+        dependencies, cluster.peers, cluster.credentials, lambda: cluster.term() if cluster.leads() else 0
+    )
 
 
 class StartedOnDemand:

@@ -288,6 +288,8 @@ class NodeParts:
             voters=lambda: frozenset(self.replica.members.voter_ids),
             leads=lambda: self.replica.raft.is_leader,
             version=lambda: self.replica.version,
+            leader=lambda: self.replica.raft.leader_id,
+            term=lambda: self.replica.raft.term,
         )
         registry = ContextRegistry(self._log, self.database.reads.contexts, self.time.unix_ms)
         contexts = ContextRuntime(self._config, self._host, registry, cluster)

@@ -33,7 +33,7 @@ async def at(cluster: SimCluster, node_id: str, name: str = "plan") -> AsyncIter
     """A replica at one node, which knows no other."""
     async with (
         cluster.connect("demo", nodes=[node_id], actor=f"at {node_id}") as client,
-        client.context(name) as context,
+        client.context(name, ack="local") as context,
     ):
         yield context
 

@@ -336,7 +336,10 @@ def test_a_learner_keeps_aside_what_only_it_holds(compactions: int, capsys: pyte
             async with office.context("plan") as plan:
                 plan.text("notes").append("start")
             await cluster.sleep(3)
-            async with cluster.connect(nodes=["d"], actor="ann", name="ann") as anns, anns.context("plan") as plan:
+            async with (
+                cluster.connect(nodes=["d"], actor="ann", name="ann") as anns,
+                anns.context("plan", ack="local") as plan,
+            ):
                 cluster.partition(["d", "ann"], ["a"])
                 plan.text("notes").append(", only at d")
             async with office.context("plan") as plan:  # d lacks this edit, so it can't convert its own

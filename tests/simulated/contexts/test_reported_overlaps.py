@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import permutations
 
 import pytest
@@ -33,7 +34,7 @@ def finish(plan: Context) -> None:
 
 
 def write(text: str) -> Edit:
-    return lambda plan: plan.text("offer").set(text)
+    return lambda plan: plan.text("offer").set(text, base=str(plan.text("offer")))
 
 
 async def overlaps(cluster: SimCluster, name: str, *edits: Edit, at_once: bool) -> list[tuple[str, str, set[str]]]:
@@ -117,5 +118,52 @@ def test_two_changes_of_one_word_are_reported_and_those_of_different_words_are_n
                 found = await overlaps(cluster, f"{number}-{order}", before, *edits, at_once=True)
                 assert [(path, actors) for path, _, actors in found] == [("/offer", {"ann", "bob"})] * count, text
         assert await overlaps(cluster, "in-turn", before, write("We pay a lot."), ours, before, at_once=False) == []
+
+    play(scenario)
+
+
+LIST_EDITS: dict[str, Edit] = {
+    "fill": lambda plan: plan.list("steps").extend([3, 1, 2]),
+    "tick": lambda plan: plan.list("steps").__setitem__(0, "done"),
+    "move": lambda plan: plan.list("steps").move(0, -1),
+    "move another": lambda plan: plan.list("steps").move(-1, -2),
+    "delete": lambda plan: plan.list("steps").pop(0),
+}
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "kinds"),
+    [
+        ("tick", "tick", ["insert"]),
+        ("move", "tick", ["insert"]),
+        ("move", "delete", ["delete"]),
+        ("tick", "delete", ["delete"]),
+        ("delete", "delete", []),
+        ("move another", "delete", []),
+    ],
+)
+def test_a_list_item_that_is_doubled_or_comes_back(one: str, other: str, kinds: list[str]) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        for order, edits in enumerate(permutations((LIST_EDITS[one], LIST_EDITS[other]))):
+            found = await overlaps(cluster, f"at-once-{order}", LIST_EDITS["fill"], *edits, at_once=True)
+            assert [(path.split("/")[1], *rest) for path, *rest in found] == [
+                ("steps", kind, {"ann", "bob"}) for kind in kinds
+            ]
+        assert await overlaps(cluster, "in-turn", LIST_EDITS["fill"], *edits, at_once=False) == []
+
+    play(scenario)
+
+
+def test_a_rewrite_can_be_repeated_after_it_was_taken_back() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect() as client, client.context("plan", seed={"offer": "old"}) as plan:
+            plan.text("offer").set("new")
+            plan.undo()
+            with suppress(KeyError), plan.transaction():
+                plan.text("offer").set("new")
+                assert str(plan.text("offer")) == "new"
+                raise KeyError
+            plan.text("offer").set("new")
+            assert str(plan.text("offer")) == "new"
 
     play(scenario)

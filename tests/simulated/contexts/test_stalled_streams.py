@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 
 from tallystick import NotFound, Reason, TallystickError, Unavailable, Undecided
+from tallystick.contexts.context import Context
 from tallystick.testing import SimCluster
 from tests.simulated.contexts.scenarios import play
 
@@ -76,17 +79,28 @@ def test_leaving_the_block_takes_edits_past_a_node_that_was_just_cut_off() -> No
     play(scenario, nodes=3)
 
 
-def test_without_a_majority_leaving_waits_briefly_and_warns(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("way", ["default", "ack", "store", "heals"])
+def test_leaving_without_a_majority_is_undecided_unless_one_disk_is_enough(way: str, tmp_path: Path) -> None:
+    async def edit(cluster: SimCluster, context: Context) -> None:
+        async with context as plan:
+            cluster.partition(["a"], ["b", "c"])
+            plan.list("findings").append("once")
+            if way == "heals":
+                asyncio.get_running_loop().call_later(10, cluster.heal)
+
     async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect(timeout_s=60) as client, asyncio.timeout(20), client.context("plan") as plan:
-            plan.map("results")["first"] = 1
-            node = (await plan.flush()).node_id
-            for other in cluster.others(node):
-                await cluster.stop(other)
-            plan.map("results")["second"] = 2
+        async with cluster.connect_via("a", timeout_s=60) as client:
+            store = tmp_path / "plan.db" if way == "store" else None
+            context = client.context("plan", store=store, ack="local" if way == "ack" else "quorum")
+            with pytest.raises(Undecided) if way == "default" else nullcontext():
+                async with asyncio.timeout(70 if way == "default" else 30):
+                    await edit(cluster, context)
+        cluster.heal()
+        await cluster.sleep(30)
+        async with cluster.connect_via("b") as other:
+            assert await other.stored_context("plan").to_json() == {"findings": ["once"]}
 
     play(scenario, nodes=3)
-    assert "1 edits that only one node is known to have" in caplog.text
 
 
 @pytest.mark.parametrize("is_sent", [True, False])

@@ -13,6 +13,7 @@ from tallystick._rpc.calls import Calls
 from tallystick.contexts import run_edits
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.documents import epochs
+from tallystick_node.contexts.limits import TURN_S
 from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, simulated
 
 pytestmark = pytest.mark.slow
@@ -34,6 +35,11 @@ async def investigate(agent):
 
 @tallystick.workflow
 async def take_first(agent):
+    return await agent.edit_context("plan", lambda plan: plan.list("findings").pop(0))
+
+
+@tallystick.workflow
+async def take_first_too(agent):
     return await agent.edit_context("plan", lambda plan: plan.list("findings").pop(0))
 
 
@@ -86,6 +92,52 @@ async def test_an_interrupted_edit_happens_once(cluster, client, was_sent, meanw
     assert await run.result() == 1
     assert await content(client) == ONE
     assert len(happened) == (2 if "compact" in meanwhile and not was_sent else 1)
+
+
+def count_up(plan):
+    plan.map("doc")["total"] = plan.map("doc").get("total", 0) + 1
+    return plan.map("doc")["total"]
+
+
+@tallystick.workflow
+async def draw_numbers(agent):
+    return [await agent.edit_context("plan", count_up, key=str(number)) for number in range(4)]
+
+
+@simulated(nodes=3, contexts=True)
+async def test_edits_through_different_nodes_take_turns(cluster, client):
+    async with cluster.connect_via("a") as a, cluster.connect_via("b") as b, cluster.connect_via("c") as c:
+        drawn = await asyncio.gather(*(each.agent(f"a{n}").run(draw_numbers) for n, each in enumerate((a, b, c))))
+    assert sorted(number for numbers in drawn for number in numbers) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("was_sent", [False, True])
+@pytest.mark.parametrize("is_node_down", [False, True])
+@simulated(nodes=3, contexts=True)
+async def test_an_edit_that_has_lost_its_turn_is_made_again_if_no_node_has_it(cluster, client, was_sent, is_node_down):
+    async with client.context("plan", seed={"findings": [1, 2, 3]}):
+        pass
+    async with killed_in_edit(cluster, client, take_first, was_sent=was_sent) as run:
+        other = await client.agent("bob").run(take_first_too)
+        if is_node_down:
+            await cluster.stop("c")
+    taken = sorted([await run.result(), other])
+    expected = ([1, 1], [2, 3]) if is_node_down and not was_sent else ([1, 2], [3])  # That node might have had it.
+    assert (taken, (await content(client))["findings"]) == expected
+
+
+@tallystick.workflow
+async def edit_in_vain(agent):
+    await agent.edit_context("plan", lambda plan: len(plan.list("findings")), key="nothing")
+    with pytest.raises(IndexError):
+        await agent.edit_context("plan", lambda plan: plan.list("findings").pop(), key="error")
+
+
+@simulated(contexts=True)
+async def test_an_edit_without_an_update_ends_its_turn(cluster, client):
+    await client.agent("ann").run(edit_in_vain)
+    async with cluster.connect() as other, asyncio.timeout(TURN_S / 2):
+        assert await other.agent("bob").run(investigate) == 1
 
 
 @pytest.mark.parametrize("was_sent", [False, True])

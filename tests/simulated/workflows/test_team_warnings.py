@@ -99,9 +99,7 @@ async def test_a_tool_that_writes_to_another_agent_gets_a_warning(cluster, clien
 
 def set_up(plan):
     plan.board("tasks").add("t1", notes=[])
-    plan.map("facts")["sky"] = {"colours": ["blue"]}
     plan.list("rows").append({"count": 1})
-    plan.register("goal").set({"by": "May"})
 
 
 def add_again(plan):
@@ -109,38 +107,17 @@ def add_again(plan):
     plan.board("tasks").add("t1")
 
 
-def write_back(plan):
-    fields = plan.board("tasks")["t1"]
-    fields["notes"].append("late")
-    plan.board("tasks").set("t1", notes=fields["notes"])
-
-
-def lose_beside_write(plan):
-    plan.board("tasks")["t1"]["notes"].append("late")
-    plan.board("tasks").set("t1", status="done")
-
-
 def lose_in_loop(plan):
+    plan.counter("seen").add(1)
     for row in plan.list("rows"):
         row["count"] += 1
 
 
-def change_and_return(plan):
-    colours = plan.map("facts")["sky"]["colours"]
-    colours.append("grey")
-    return colours
-
-
 EDITS = {
-    "adds again": (add_again, "belongs to a finished task"),
-    "opens again": (lambda plan: plan.board("tasks").set("t1", status="open"), "belongs to a finished task"),
-    "adds another": (lambda plan: plan.board("tasks").add("t2"), ""),
-    "writes back": (write_back, ""),
-    "returns": (change_and_return, ""),
-    "loses beside a write": (lose_beside_write, "read from 'tasks'"),
-    "loses in a loop": (lose_in_loop, "read from 'rows'"),
-    "loses in a map": (lambda plan: plan.map("facts")["sky"]["colours"].clear(), "read from 'facts'"),
-    "loses in a register": (lambda plan: plan.register("goal").value.update(by="June"), "read from 'goal'"),
+    "adds again": (add_again, "TASK_CLAIMED"),
+    "opens again": (lambda plan: plan.board("tasks").set("t1", status="open"), "TASK_CLAIMED"),
+    "adds another": (lambda plan: plan.board("tasks").add("t2"), None),
+    "changes a copy": (lose_in_loop, "INVALID_OPERATION"),
 }
 
 
@@ -148,14 +125,16 @@ EDITS = {
 async def edits_after_task(agent, what):
     await agent.edit_context("plan", set_up)
     await (await agent.claim("plan", "tasks", "t1")).finish()
-    await agent.edit_context("plan", EDITS[what][0], key="later")
+    before = await agent.read_context("plan")
+    try:
+        await agent.edit_context("plan", EDITS[what][0], key="later")
+    except tallystick.Refused as error:
+        assert await agent.read_context("plan") == before
+        return error.reason.value
+    return None
 
 
-@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("what", EDITS)
 @simulated(contexts=True)
-async def test_an_edit_that_has_no_effect_gives_its_run_a_warning(cluster, client, what):
-    async with client.worker(edits_after_task):
-        await (run := await client.agent("ann").start(edits_after_task, what)).result(timeout_s=60)
-    warning = EDITS[what][1]
-    assert [warning in each for each in (await run.info()).warnings] == [True] * bool(warning)
+async def test_an_edit_that_would_have_no_effect_is_refused(cluster, client, what):
+    assert await client.agent("ann").run(edits_after_task, what) == EDITS[what][1]

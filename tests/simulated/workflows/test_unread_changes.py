@@ -67,84 +67,54 @@ async def revise(agent, how, *, waits_for_value=False):
     await agent.edit_context("plan", lambda plan: globals()[how](plan, "done"), key="end")
 
 
-async def warnings_of(client, how, *, has_other_writer=True, **options):
+async def is_refused(client, how, *, has_other_writer=True, **options):
     async with client.worker(revise):
         await client.agent("lead").run(write, how.__name__, "first")
         run = await client.agent("ann").start(revise, how.__name__, **options)
         await has_status(run, "waiting")
         if has_other_writer:
             await client.agent("bob").run(write, how.__name__, "other")
-        await run.result()
-    return ["had changed since the run read" in each for each in (await run.info()).warnings]
+        (ended,) = await asyncio.gather(run.result(), return_exceptions=True)
+    assert ended is None or ended.reason is tallystick.Reason.MERGE_CONFLICT
+    assert ("done" in str(await client.stored_context("plan").to_json())) <= (ended is None)
+    return ended is not None
 
 
 @pytest.mark.parametrize("has_other_writer", [True, False])
 @pytest.mark.parametrize("how", [set_key, set_register, reset_register, set_text, refill_list])
 @simulated(contexts=True)
-async def test_replacing_the_change_of_another_gives_a_warning(cluster, client, how, has_other_writer):
-    assert await warnings_of(client, how, has_other_writer=has_other_writer) == [True] * has_other_writer
+async def test_replacing_the_change_of_another_is_refused(cluster, client, how, has_other_writer):
+    assert await is_refused(client, how, has_other_writer=has_other_writer) == has_other_writer
 
 
 @pytest.mark.parametrize("how", [set_own_key, append_to_list, extend_key, extend_text])
 @simulated(contexts=True)
-async def test_an_edit_that_keeps_that_change_gives_none(cluster, client, how):
-    assert await warnings_of(client, how) == []
+async def test_an_edit_that_keeps_that_change_is_made(cluster, client, how):
+    assert not await is_refused(client, how)
 
 
 @simulated(contexts=True)
 async def test_a_run_may_replace_the_value_that_it_has_waited_for(cluster, client):
-    assert await warnings_of(client, set_key, waits_for_value=True) == []
-
-
-def add_to_key(plan, _name):
-    plan.map("doc")["total"] = plan.map("doc").get("total", 0) + 1
-
-
-def add_to_own_key(plan, name):
-    plan.map("doc")[name] = plan.map("doc").get(name, 0) + 1
-
-
-def add_to_register(plan, _name):
-    plan.register("total").set((plan.register("total").value or 0) + 1)
-
-
-def add_next_task(plan, _name):
-    plan.board("tasks").add(f"t{len(plan.board('tasks'))}")
-
-
-def add_own_task(plan, name):
-    plan.board("tasks").add(f"{name}{len(plan.board('tasks'))}")
+    assert not await is_refused(client, set_key, waits_for_value=True)
 
 
 @tallystick.workflow
-async def count(agent, how):
-    name = agent.name
-    for number in range(5):
-        await agent.edit_context("plan", lambda plan: globals()[how](plan, name), key=str(number))
+async def rewrite(agent):
+    await agent.edit_context("plan", lambda plan: plan.list("steps").append("a"), key="first")
+    await agent.edit_context("plan", lambda plan: plan.text("draft").set("Ship teh parcel.\n"), key="draft")
+    new = (await agent.read_context("plan"))["draft"].replace("teh", "the")
+    await agent.edit_context("plan", lambda plan: plan.list("steps").append("b"), key="second")
+    await agent.receive()
+    await agent.edit_context("plan", lambda plan: plan.list("steps").clear(), key="clear")
+    await agent.edit_context("plan", lambda plan: plan.text("draft").set(new), key="rewrite")
+    return await agent.read_context("plan")
 
 
-@tallystick.workflow
-async def total(agent):
-    content = await agent.read_context("plan")
-    return content.get("total") or len(content.get("tasks", ())) or sum(content["doc"].values())
-
-
-@pytest.mark.parametrize(
-    ("how", "is_lost"),
-    [
-        (add_to_key, True),
-        (add_to_register, True),
-        (add_next_task, True),
-        (add_to_own_key, False),
-        (add_own_task, False),
-    ],
-)
-@simulated(nodes=3, contexts=True)
-async def test_edits_on_two_workers_warn_if_they_lose_an_addition(cluster, client, how, is_lost):
-    await client.agent("lead").run(write, "append_to_list", "first")
-    async with cluster.connect() as other:
-        await asyncio.gather(*(agent.run(count, how.__name__) for agent in (client.agent("a"), other.agent("b"))))
-    runs = [client.agent(run.agent).get_run(run.id) async for run in client.runs()]
-    warnings = {each for run in runs for each in (await run.info()).warnings}
-    assert ["while someone else changed it" in each for each in warnings] == [True] * is_lost
-    assert (await client.agent("lead").run(total) < 10) == is_lost
+@simulated(contexts=True)
+async def test_a_rewrite_keeps_what_another_has_added_and_own_edits_count_as_seen(cluster, client):
+    async with client.worker(rewrite):
+        await has_status(run := await client.agent("ann").start(rewrite), "waiting")
+        async with client.context("plan") as plan:
+            plan.text("draft").append("To Rome.\n")
+        await client.agent("ann").send("go on")
+        assert await run.result() == {"draft": "Ship the parcel.\nTo Rome.\n", "steps": []}

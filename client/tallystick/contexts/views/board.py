@@ -14,9 +14,10 @@ from typing import Final, cast
 
 from tallystick._rpc.repeating import if_undecided
 from tallystick.contexts.views.claims import Claim, Claims, check_task
-from tallystick.contexts.views.edit_record import RECORD, handed_out, overwriting, was_read
+from tallystick.contexts.views.edit_record import RECORD
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
-from tallystick.contexts.views.root import MapRoot, ReplicaAccess, View, read_items
+from tallystick.contexts.views.read_only import read_only
+from tallystick.contexts.views.root import MapRoot, ReplicaAccess, View, leave_mark, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
 from tallystick.workflows.claim_table import ClaimInfo
 
@@ -27,7 +28,7 @@ OPEN: Final = "open"
 class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
     """A root as a task board: a mapping from tasks to their fields.
 
-    The fields that are read are a copy: changing them does not change the board. Call `set` instead.
+    The fields that you read can't be changed in place. Call `set` instead.
 
     Example:
         board = context.board("tasks")
@@ -53,13 +54,13 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         fields = self._fields(task)
         if not fields:
             raise KeyError(task)
-        return handed_out(self._name, fields)
+        return read_only(fields)
 
     def __contains__(self, task: object) -> bool:
-        return was_read(self._name, isinstance(task, str) and bool(self._keys(task)))
+        return isinstance(task, str) and bool(self._keys(task))
 
     def __iter__(self) -> Iterator[str]:
-        return iter(was_read(self._name, self._tasks()))
+        return iter(self._tasks())
 
     def items(self) -> ItemsView[str, dict[str, Value]]:
         """Return the tasks with their fields, as they are now."""
@@ -70,15 +71,14 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         return self.tasks().values()
 
     def __len__(self) -> int:
-        return was_read(self._name, self._count(task_of))
+        return self._count(task_of)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r}, {self.tasks()!r:.200})"
 
     def tasks(self, *, status: str | None = None) -> dict[str, dict[str, Value]]:
         """Return all tasks with their fields, sorted by name; only those with this status, if given."""
-        tasks = was_read(self._name, self._tasks()).items()
-        return {task: handed_out(self._name, each) for task, each in tasks if status in (None, each.get("status"))}
+        return {task: read_only(each) for task, each in self._tasks().items() if status in (None, each.get("status"))}
 
     def add(self, task: str, **fields: ValueLike) -> None:
         """Add a task with these fields, in one edit. Its status is `open` unless given.
@@ -100,7 +100,6 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
             return
         if plain.get(f"{task}/status") == OPEN and (record := RECORD.get()):
             record.opened[self._name].add(task)
-        overwriting(self._name)
         is_bare = "status" not in fields and not self._keys(task)
         with self._edit(sets=plain) as root:
             if is_bare:
@@ -180,9 +179,7 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
 
     def _mark(self, what: str, task: str) -> None:
         """Record what this edit means for the whole task, so that the nodes can find overlaps."""
-        key = f"{what}/{self._name}/{task}"
-        self._reserved[key] = True
-        del self._reserved[key]
+        leave_mark(self._doc, f"{what}/{self._name}/{task}")
 
     def _tasks(self) -> dict[str, dict[str, Value]]:
         return cast("dict[str, dict[str, Value]]", board_tasks(read_items(self._root())))

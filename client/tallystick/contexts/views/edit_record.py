@@ -1,102 +1,120 @@
-"""Records what the function of `Agent.edit_context` reads and writes, to notice edits that are lost."""
+"""Records what the function of `Agent.edit_context` reads and replaces, so that it undoes nothing unseen.
+
+A run has seen a value if its last `read_context` had it, if the function has read it, or if the run has written it.
+"""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Set
 from contextvars import ContextVar
-from copy import deepcopy
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 
-_REPLACEMENTS: Final = 1000
-"""An edit records at most this many."""
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.contexts.views.kinds import showable
+from tallystick.errors import Conflict, Reason, TallystickError
+from tallystick.runs.refusals import refusal
+from tallystick.runs.scope import CURRENT, Scope
+
+_PLACES: Final = 1000
+"""An edit checks at most this many keys and roots."""
+
+type _Place = tuple[str, str | None]
+"""A root and one of its keys, or None for the whole root."""
 
 
-@dataclass
-class Replacement:
-    """A value that an edit has set or removed. `key` is None for a whole root, and a missing value is None."""
-
-    root: str
-    key: str | None
+@dataclass(slots=True)
+class _Change:
     read: Callable[[], object]
-    has_read_root: bool
     old: object
-    new: object = None
+    is_seen: bool
+    is_replaced: bool = False
 
 
 class EditRecord:
     """The record of one call of such a function.
 
+    Args:
+        content: what the run has last read from the context. Without it, nothing is checked.
+        own_values: the `new_values` of the run's earlier edits.
+
     Attributes:
         opened: by the name of a board, the tasks that have got the status `open`.
-        rewritten_roots: those in which the function has replaced a value after it had read them.
-        replacements: they are recorded only with `keeps_replacements`, since that reads the old values.
+        new_values: digests of the values that the edit leaves and the run knows. A note keeps them for replays.
     """
 
-    def __init__(self, *, keeps_replacements: bool = False) -> None:
-        self.keeps_replacements = keeps_replacements
-        self.replacements: Final[dict[tuple[str, str | None], Replacement]] = {}
-        self.read_roots: Final[set[str]] = set()
-        self.rewritten_roots: Final[set[str]] = set()
+    def __init__(self, scope: Scope, context: str, content: Mapping[str, JSON] | None, own_values: Set[str]) -> None:
+        self.scope, self._context, self._content, self._own_values = scope, context, content, own_values
         self.opened: Final[dict[str, set[str]]] = defaultdict(set)
-        self.copies: Final[list[tuple[str, object, object]]] = []
-        """For each list or dict that the function has got, its root, the value itself, and its earlier content."""
-        self.written: Final[list[object]] = []
+        self.new_values: Final[list[str]] = []
+        self.reads: Final[set[_Place]] = set()
+        self._changes: dict[_Place, _Change] = {}
 
-    def read_new_values(self) -> None:
-        """Complete the replacements once the function has returned, since it may clear a root and fill it again."""
-        for each in self.replacements.values():
-            each.new = each.read()
+    def on_change(self, place: _Place, read: Callable[[], object], *, replaces: bool) -> None:
+        """See `changing`."""
+        if self._content is not None and place not in self._changes and len(self._changes) < _PLACES:
+            old = showable(read())
+            is_seen = old in (None, "", [], self._last_read(place)) or self._digest(place, old) in self._own_values
+            self._changes[place] = _Change(read, old, is_seen)
+        if change := self._changes.get(place):
+            change.is_seen = change.is_seen or not self.reads.isdisjoint([place, (place[0], None)])
+            change.is_replaced = change.is_replaced or (replaces and not change.is_seen)
 
-    def roots_with_lost_changes(self, result: object) -> list[str]:
-        """Return the roots whose copies have got something that the function has neither written nor returned."""
-        if not (changed := [each for each in self.copies if each[1] != each[2]]):
-            return []
-        if not self.written and result is None:
-            return sorted({root for root, _, _ in changed})
-        used = set(_scalars([self.written, result]))
-        gained = ((root, Counter(_scalars(now)) - Counter(_scalars(before))) for root, now, before in changed)
-        return sorted({root for root, new in gained if not used.issuperset(new)})
+    def outdated_text(self, root: str) -> str | None:
+        """Return a text as the run has last read it, if others have changed it since. Call `on_change` first."""
+        change = self._changes.get((root, None))
+        return None if change is None or change.is_seen else str(self._last_read((root, None)) or "")
+
+    def finish(self) -> None:
+        """Call this once the function has returned, since it may clear a root and fill it again.
+
+        Raises:
+            Conflict: the function has replaced a value that the run hasn't seen.
+        """
+        for place, change in self._changes.items():
+            new = showable(change.read())
+            if change.is_replaced and new != change.old:
+                raise refused(
+                    Conflict(
+                        f"an edit of context {self._context!r} would replace a value in {place[0]!r} that someone else "
+                        "has changed since the run read it",
+                        reason=Reason.MERGE_CONFLICT,
+                        metadata={"context": self._context, "root": place[0]},
+                        advice="Read the value inside the edit's function, or read the context again before the edit.",
+                    )
+                )
+            if change.is_seen or change.is_replaced:
+                self.new_values.append(self._digest(place, new))
+
+    def _last_read(self, place: _Place) -> JSON:
+        root = (self._content or {}).get(place[0])
+        if place[1] is None:
+            return root
+        return root.get(place[1]) if isinstance(root, dict) else None
+
+    def _digest(self, place: _Place, value: object) -> str:
+        return digest_of([self._context, *place, cast("JSON", value)])
 
 
 RECORD: Final[ContextVar[EditRecord | None]] = ContextVar("tallystick_edit_record", default=None)
 
 
-def handed_out[T](root: str, value: T) -> T:
-    """Record that the program gets a copy of a value in a root, and return that copy."""
-    if (record := RECORD.get()) and isinstance(value, list | dict):
-        record.copies.append((root, value, deepcopy(value)))
-    return was_read(root, value)
-
-
-def was_read[T](root: str, value: T) -> T:
-    """Record that the program gets some of a root's content, and return that value."""
+def was_read[T](root: str, value: T, key: str | None = None) -> T:
+    """Record that the program gets the content of a root or of one key, and return that value."""
     if record := RECORD.get():
-        record.read_roots.add(root)
+        record.reads.add((root, key))
     return value
 
 
-def overwriting(root: str) -> None:
-    """Record that the program is about to set a value, which it may have computed from that root."""
-    if (record := RECORD.get()) and root in record.read_roots:
-        record.rewritten_roots.add(root)
+def changing(root: str, key: str | None, read: Callable[[], object], *, replaces: bool = True) -> None:
+    """Record that the program is about to replace a value, or a part of it. `read` must not call `was_read`."""
+    if record := RECORD.get():
+        record.on_change((root, key), read, replaces=replaces)
 
 
-def replacing(root: str, key: str | None, read: Callable[[], object]) -> None:
-    """Record that the program is about to replace a value. `read` must not count as a read of the program."""
-    overwriting(root)
-    if (record := RECORD.get()) is None or not record.keeps_replacements:
-        return
-    if (root, key) not in record.replacements and len(record.replacements) < _REPLACEMENTS:
-        record.replacements[root, key] = Replacement(root, key, read, root in record.read_roots, read())
-
-
-def _scalars(value: object) -> Iterator[object]:
-    left, seen = [value], set()
-    for each in left:
-        if isinstance(each, str | int | float | bytes):
-            yield each
-        elif isinstance(each, dict | list | tuple) and id(each) not in seen:  # A changed copy may contain itself.
-            seen.add(id(each))
-            left += each.values() if isinstance(each, dict) else each
+def refused(error: TallystickError) -> BaseException:
+    """Return what a view raises for this error. A run that an earlier release has begun is held instead."""
+    scope = record.scope if (record := RECORD.get()) else CURRENT.get()
+    return refusal(scope, error) if scope else error

@@ -2,23 +2,28 @@
 
 - Items that two replicas insert at the same index are both kept; those of one replica stay in their order.
 - Assigning to an index and moving an item are a deletion and an insertion. If two replicas do that to one item at once,
-  the list contains both results. For items with an identity use a map or a board instead.
+  the list contains both results, and the nodes record an overlap.
+  For items with an identity use a map or a board instead.
 - Negative indexes and slices work as in Python.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, MutableSequence
+from copy import deepcopy
 from typing import overload
 
-from tallystick.contexts.views.edit_record import handed_out, replacing, was_read
+from tallystick.contexts.views.edit_record import changing, was_read
 from tallystick.contexts.views.kinds import Kind
-from tallystick.contexts.views.root import ListRoot, View, read_list
+from tallystick.contexts.views.read_only import read_only
+from tallystick.contexts.views.root import DELETED, ListRoot, View, leave_mark, read_list
 from tallystick.contexts.views.values import Value, ValueLike, child, normalise, read_value
 
 
 class ListView(View[ListRoot], MutableSequence[Value]):
     """A root as a list, with the methods of a Python list.
+
+    The lists and dicts that you read can't be changed in place. Assign the item again instead.
 
     Raises:
         Invalid: `INVALID_VALUE`, `TOO_DEEP` or `TOO_LARGE`: a value that can't be stored; `TYPE_CLASH`: the root has
@@ -36,7 +41,7 @@ class ListView(View[ListRoot], MutableSequence[Value]):
         root = self._root()
         if isinstance(index, slice):
             return self.items()[index]
-        return handed_out(self._name, read_value(root[_place(index, len(root))]))
+        return was_read(self._name, read_only(read_value(root[_place(index, len(root))])))
 
     @overload
     def __setitem__(self, index: int, value: ValueLike) -> None: ...
@@ -63,7 +68,7 @@ class ListView(View[ListRoot], MutableSequence[Value]):
         return len(self._root())
 
     def __iter__(self) -> Iterator[Value]:
-        return (handed_out(self._name, each) for each in self.items())
+        return iter(self.items())
 
     def __contains__(self, value: object) -> bool:
         return value in self.items()
@@ -73,7 +78,7 @@ class ListView(View[ListRoot], MutableSequence[Value]):
 
     def items(self) -> list[Value]:
         """Return the content as a Python list."""
-        return was_read(self._name, read_list(self._root()))
+        return was_read(self._name, [read_only(each) for each in read_list(self._root())])
 
     def insert(self, index: int, value: ValueLike) -> None:
         """Insert a value before this index, or at the end if the index is larger than the list."""
@@ -89,16 +94,21 @@ class ListView(View[ListRoot], MutableSequence[Value]):
         length = len(self)
         self._splice(length, length, list(values))
 
+    def pop(self, index: int = -1) -> Value:
+        """Remove an item and return it. You can change that value."""
+        return deepcopy(super().pop(index))
+
     def move(self, index: int, to: int) -> None:
         """Move an item, in one edit, so that `to` is its new index.
 
-        If two replicas move the same item at once, the list contains it twice.
+        If two replicas move the same item at once, the list contains it twice, and `Context.overlaps` reports that.
         """
         length = len(self)
         place, target = _place(index, length), _place(to, length)
         if place == target:
             return
-        value = self[place]
+        value = deepcopy(self[place])
+        changing(self._name, None, lambda: read_list(self._root()), replaces=False)
         with self._edit() as root:
             del root[place]
             root.insert(target, value)
@@ -111,12 +121,13 @@ class ListView(View[ListRoot], MutableSequence[Value]):
         plain: list[object] = [normalise(value, child(self._path, start + place)) for place, value in enumerate(values)]
         if start == stop and not plain:
             return
-        if start == 0 < stop == len(self):
-            replacing(self._name, None, lambda: read_list(self._root()))
+        changing(self._name, None, lambda: read_list(self._root()), replaces=start == 0 < stop == len(self))
         with self._edit() as root:
             if start < stop:
                 del root[start:stop]
             root[start:start] = plain
+            if not plain:
+                leave_mark(self._doc, DELETED)
 
 
 def _place(index: int, length: int) -> int:

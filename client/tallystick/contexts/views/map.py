@@ -11,10 +11,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from copy import deepcopy
 from functools import partial
+from typing import Any
 
-from tallystick.contexts.views.edit_record import RECORD, handed_out, replacing, was_read
+from tallystick.contexts.views.edit_record import RECORD, changing, was_read
 from tallystick.contexts.views.kinds import Kind
+from tallystick.contexts.views.read_only import read_only
 from tallystick.contexts.views.root import ABSENT, MapRoot, View, get_or_absent, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
 
@@ -22,7 +25,7 @@ from tallystick.contexts.views.values import Value, ValueLike, check_key, child,
 class MapView(View[MapRoot], MutableMapping[str, Value]):
     """A root as a map, with the methods of a dict. Keys are sorted.
 
-    Each value that is read is a copy: changing it does not change the map. Set the key again instead.
+    The lists and dicts that you read can't be changed in place. Set the key again instead.
 
     Example:
         tasks = context.map("tasks")
@@ -43,7 +46,7 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
         value = get_or_absent(root, key)
         if value is ABSENT:
             raise KeyError(key)
-        return handed_out(self._name, read_value(value))
+        return was_read(self._name, read_only(read_value(value)), key)
 
     def __setitem__(self, key: str, value: ValueLike) -> None:
         self.set_many({key: value})
@@ -68,16 +71,27 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
         return f"{type(self).__name__}({self._name!r}, {self.to_dict()!r:.200})"
 
     def to_dict(self) -> dict[str, Value]:
-        """Return the content as a dict."""
+        """Return a copy of the content as a dict."""
         return was_read(self._name, read_items(self._root()))
 
     def below(self, path: str) -> dict[str, Value]:
         """Return the values whose keys start with this path and a `/`, by the remaining key."""
         begin = f"{path}/"
         root = self._root()
-        return {
-            key.removeprefix(begin): handed_out(self._name, read_value(root[key])) for key in self._keys_from(begin)
-        }
+        values = {key: was_read(self._name, read_value(root[key]), key) for key in self._keys_from(begin)}
+        return read_only({key.removeprefix(begin): value for key, value in values.items()})
+
+    def pop(self, key: str, default: Any = ABSENT) -> Any:
+        """Remove a key and return its value, as `dict.pop` does. You can change that value."""
+        if default is not ABSENT and key not in self:
+            return default
+        return deepcopy(super().pop(key))
+
+    def setdefault(self, key: str, default: ValueLike = None) -> Value:
+        """Set a key unless it exists, and return its value."""
+        if key not in self:
+            self[key] = default
+        return self[key]
 
     def update(  # type: ignore[override]  # typeshed has one overload for each form of dict(...)
         self, *others: Mapping[str, ValueLike] | Iterable[tuple[str, ValueLike]], **items: ValueLike
@@ -110,7 +124,7 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
 
     def _replacing(self, keys: Iterable[str]) -> None:
         for key in keys if RECORD.get() else ():
-            replacing(self._name, key, partial(self._value_or_none, key))
+            changing(self._name, key, partial(self._value_or_none, key))
 
     def _value_or_none(self, key: str) -> object:
         return None if (value := get_or_absent(self._root(), key)) is ABSENT else read_value(value)

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from typing import cast
 
-from tallystick.contexts.views.edit_record import handed_out, replacing, was_read
+from tallystick.contexts.views.edit_record import changing, was_read
 from tallystick.contexts.views.kinds import Kind, Slot, register_slots, register_values, to_plain
+from tallystick.contexts.views.read_only import read_only
 from tallystick.contexts.views.root import MapRoot, View, read_items
 from tallystick.contexts.views.values import SAFE_INT, Value, ValueLike, normalise
 
@@ -32,7 +33,7 @@ class RegisterView(View[MapRoot]):
     def value(self) -> Value:
         """Latest value by hybrid clock, then by writer id; the same on all replicas. None if it was never set."""
         values = self.values()
-        return handed_out(self._name, values[0]) if values else None
+        return values[0] if values else None
 
     @property
     def is_conflicted(self) -> bool:
@@ -41,7 +42,7 @@ class RegisterView(View[MapRoot]):
 
     def values(self) -> list[Value]:
         """Return the distinct concurrent values, latest first; an empty list if none was set."""
-        return was_read(self._name, cast("list[Value]", register_values(read_items(self._root()))))
+        return was_read(self._name, cast("list[Value]", [*map(read_only, register_values(read_items(self._root())))]))
 
     def slots(self) -> list[Slot]:
         """Return the concurrent values with their writer ids and times, one for each writer."""
@@ -78,7 +79,7 @@ class RegisterView(View[MapRoot]):
         return f"{type(self).__name__}({self._name!r}, {self.values()!r:.200})"
 
     def _replacing(self) -> None:
-        replacing(self._name, None, lambda: to_plain(self.kind, read_items(self._root())))
+        changing(self._name, None, lambda: to_plain(self.kind, read_items(self._root())))
 
     def _next_time(self) -> tuple[int, int]:
         now_ms = self._held.unix_ms()

@@ -34,6 +34,9 @@ from tallystick.errors import Invalid, Reason
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytearray, list, dict})
 """Types of plain values in pycrdt. All others are shared types."""
 
+DELETED: Final = "deleted"
+"""The mark of an edit that only deletes. Without it, the edit would look like another's equal deletion."""
+
 ABSENT: Final = object()
 """Result of `get_or_absent` for a missing key."""
 
@@ -101,6 +104,13 @@ class ReplicaAccess(Protocol):
 def reserved_root(doc: Document) -> MapRoot:
     """Return the root that stores the kinds."""
     return cast("MapRoot", doc.get(RESERVED, type=pycrdt.Map))
+
+
+def leave_mark(doc: Document, key: str) -> None:
+    """Give the open edit an invisible item, by which nodes know what it means, or whether they have it."""
+    marks = _reserved(doc)
+    marks[key] = True
+    del marks[key]
 
 
 def get_or_absent(root: MapRoot, key: str) -> object:

@@ -7,7 +7,8 @@
 - Indexes that are negative or beyond the end work as in a slice.
 - Texts that two replicas insert at the same index are both kept, unbroken. If one replica deletes a range in which
   another one inserts, the insertion is kept.
-- Replacing the text changes only the words that differ: see `text_edits.py`.
+- Replacing the text changes only the words that differ: see `text_edits.py`. The difference is taken from the text
+  that the program has read. So the view keeps that text, and makes the program's own edits in it too.
 - Appending, and inserting at an anchor, need no index and don't read the text.
 """
 
@@ -16,12 +17,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from tallystick.contexts.views.edit_record import replacing, was_read
+from tallystick.contexts.views.edit_record import RECORD, changing, refused, was_read
 from tallystick.contexts.views.kinds import Kind
 from tallystick.contexts.views.root import ReplicaAccess, TextRoot, View
 from tallystick.contexts.views.text_anchor import TextAnchor, TextAnchors
-from tallystick.contexts.views.text_edits import TextEdit, text_edits
+from tallystick.contexts.views.text_edits import TextEdit, merged_text, text_edits
 from tallystick.contexts.views.values import Value, ValueLike, check_key, check_text, child, normalise, read_value
+from tallystick.errors import Conflict, Reason
 
 RUN_BYTES: Final = 8 * 1024
 """Growth of a text after which an insertion ends with a deleted character. pycrdt joins what one writer adds piece by
@@ -43,8 +45,10 @@ class TextView(View[TextRoot]):
 
     kind = Kind.TEXT
 
-    def __init__(self, held: ReplicaAccess, name: str) -> None:
+    def __init__(self, held: ReplicaAccess, name: str, read_texts: dict[str, bytearray]) -> None:
         super().__init__(held, name)
+        self._read_texts = read_texts
+        """By the name of a root, its text as the program knows it, in UTF-8."""
         self._ascii_state = b""
         """State vector at which the text was known to be ASCII; empty if unknown."""
         self._text = ""
@@ -54,7 +58,8 @@ class TextView(View[TextRoot]):
         self.anchors = TextAnchors(self._root, self._insert_at)
 
     def __str__(self) -> str:
-        return was_read(self._name, self._read(self._root()))
+        self._read_texts[self._name] = bytearray((text := self._current()).encode())
+        return was_read(self._name, text)
 
     def __len__(self) -> int:
         root = self._root()
@@ -64,13 +69,13 @@ class TextView(View[TextRoot]):
         return str(self)[index]
 
     def __contains__(self, part: str) -> bool:
-        return part in str(self)
+        return part in was_read(self._name, self._current())
 
     def __bool__(self) -> bool:
         return len(self) > 0
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._name!r}, {str(self)!r:.200})"
+        return f"{type(self).__name__}({self._name!r}, {self._current()!r:.200})"
 
     def insert(self, index: int, text: str) -> None:
         """Insert text before this index."""
@@ -86,8 +91,9 @@ class TextView(View[TextRoot]):
 
     def clear(self) -> None:
         """Delete the current content. Text that is inserted concurrently stays."""
-        replacing(self._name, None, lambda: self._read(self._root()))
+        changing(self._name, None, self._current)
         self.replace(0, len(self), "")
+        self._read_texts[self._name] = bytearray()
 
     def replace(self, start: int, stop: int, text: str) -> None:
         """Replace the characters from `start` up to, but not including, `stop`, in one edit."""
@@ -97,26 +103,60 @@ class TextView(View[TextRoot]):
         start, stop = _range(start, stop, len(root) if is_ascii else len(self._read(root)))
         if start == stop and not plain:
             return
+        changing(self._name, None, self._current, replaces=False)
         with self._edit(root) as edited:
             is_ascii = is_ascii if edited is root else self._is_ascii(edited)
             self._replace(edited, start, stop, plain, is_ascii=is_ascii)
 
-    def set(self, text: str) -> None:
-        """Change the content to this text by replacing the words that differ, so that concurrent edits are kept.
+    def set(self, text: str, *, base: str | None = None) -> None:
+        """Rewrite the text, and keep what others have changed since you read it.
 
-        If two replicas change the same word, the text has both new words side by side, and `Context.overlaps` reports
-        that. In scripts without spaces, such as Chinese, single characters are replaced.
+        Only the words in which `text` differs from `base` are replaced. In scripts without spaces, such as Chinese,
+        single characters are. If another replica changes the same word at the same time, the text has both new words
+        side by side, and `Context.overlaps` reports that.
+
+        Example:
+            seen = str(notes)
+            notes.set(await proofread(seen), base=seen)
+
+        Args:
+            base: the text from which `text` was made. The default is what you have last read or set through this
+                open context, with your own edits since, or what the run has last got from `Agent.read_context`. If
+                there is none, the whole text is replaced. Pass it if another task may read the text meanwhile.
+
+        Raises:
+            Conflict: `MERGE_CONFLICT`: someone else has changed the same words since. Nothing was changed.
         """
-        plain, before = check_text(text, self._path), self._read(self._root())
-        replacing(self._name, None, lambda: self._read(self._root()))
-        edits = text_edits(before, plain)
-        if not edits:
-            return
+        plain, before = check_text(text, self._path), self._current()
+        changing(self._name, None, self._current, replaces=False)
+        if (merged := merged_text(self._base(before) if base is None else base, plain, before)) is None:
+            raise refused(
+                Conflict(
+                    f"someone else has changed the same words of the text {self._name!r} since it was read",
+                    reason=Reason.MERGE_CONFLICT,
+                    metadata={"root": self._name},
+                    advice="Read the text again, and repeat the change. To overwrite it, pass `base=str(text)`.",
+                )
+            )
+        if edits := text_edits(before, merged):
+            self._rewrite(before, merged, edits)
+        self._read_texts[self._name] = bytearray(plain.encode())
+
+    def _base(self, current: str) -> str:
+        if (known := self._read_texts.get(self._name)) is not None:
+            return known.decode(errors="replace")
+        outdated = record.outdated_text(self._name) if (record := RECORD.get()) else None
+        return current if outdated is None else outdated
+
+    def _current(self) -> str:
+        return self._read(self._root())
+
+    def _rewrite(self, before: str, after: str, edits: list[TextEdit]) -> None:
         with self._edit() as root:
             if len(before.encode()) == len(root):
                 for edit, (first, last) in zip(edits, _ranges_in_bytes(before, edits), strict=True):
                     self._write(root, first, last, edit.text, _last_letter_bytes(before[edit.start : edit.stop]))
-                self._text, self._appended, self._text_version = plain, [], self._version(root)
+                self._text, self._appended, self._text_version = after, [], self._version(root)
             else:  # it has embedded objects
                 for edit in edits:
                     self._replace(root, edit.start, edit.stop, edit.text, is_ascii=False)
@@ -159,6 +199,7 @@ class TextView(View[TextRoot]):
         root = self._root()
         if not plain:
             return
+        changing(self._name, None, self._current, replaces=False)
         with self._edit(root) as edited:
             version, length = self._version(edited), len(edited)
             position = length if position is None else min(position, length)
@@ -179,6 +220,11 @@ class TextView(View[TextRoot]):
         """
         self.anchors.on_edit(root, first, last, text)
         length, size_bytes = len(root), len(text.encode())
+        if (known := self._read_texts.get(self._name)) is not None:
+            if len(known) == length:
+                known[first:last] = text.encode()
+            elif first == length:  # Others have edited the text, so its other positions don't fit.
+                known += text.encode()
         if first == last and length // RUN_BYTES != (length + size_bytes) // RUN_BYTES:
             text, behind = text + " ", 1
         elif first < last:

@@ -67,6 +67,37 @@ def text_edits(before: str, after: str) -> list[TextEdit]:
     return edits[::-1]
 
 
+def merged_text(base: str, ours: str, theirs: str) -> str | None:
+    """Return a text with the changes that two others have made to `base`, or None if both changed the same words.
+
+    What `theirs` has added inside a passage that `ours` replaces stays behind the new passage.
+    """
+    if base == theirs:
+        return ours
+    own = {(edit.start, edit.stop): edit for edit in text_edits(base, ours)}
+    edits = [(edit, True) for edit in own.values()]
+    for edit in text_edits(base, theirs):
+        same = own.get((edit.start, edit.stop))
+        if same is None or (same != edit and not _has_addition(same, edit)):
+            edits.append((edit, False))
+    parts, at, is_deletion = [], 0, False
+    for edit, is_ours in sorted(edits, key=lambda each: (each[0].start, each[0].stop, each[1])):
+        text = edit.text
+        if edit.start < at and not is_ours and edit.start == edit.stop:
+            if not is_deletion and text[-1].isspace():  # It must not stick to the last word of the new passage.
+                text = text[-1] + text[:-1]
+        elif edit.start < at and (text or not is_deletion):
+            return None
+        parts += [base[at : edit.start], text]
+        if edit.stop > at:
+            at, is_deletion = edit.stop, not text
+    return "".join(parts) + base[at:]
+
+
+def _has_addition(ours: TextEdit, theirs: TextEdit) -> bool:
+    return theirs.start == theirs.stop and (ours.text.startswith(theirs.text) or ours.text.endswith(theirs.text))
+
+
 def _changed_lines(old: str, new: str) -> Iterator[tuple[int, str, str]]:
     """Yield the parts between lines that stay: where each begins in the old text, and its old and new content."""
     old_lines, new_lines = old.splitlines(keepends=True), new.splitlines(keepends=True)

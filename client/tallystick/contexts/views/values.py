@@ -18,7 +18,6 @@ from typing import Final, NoReturn, TypeAlias
 
 import pycrdt
 
-from tallystick.contexts.views.edit_record import RECORD
 from tallystick.errors import Invalid, Reason
 
 Value: TypeAlias = "dict[str, Value] | list[Value] | str | int | float | bool | bytes | None"
@@ -53,10 +52,7 @@ def normalise(value: ValueLike, path: str, *, inside: int = 0) -> Value:
     Raises:
         Invalid: `INVALID_VALUE`, `TOO_DEEP` or `TOO_LARGE`, with the `path`.
     """
-    plain = _ValueNormalizer().plain(value, path, inside)
-    if record := RECORD.get():
-        record.written.append(plain)
-    return plain
+    return _ValueNormalizer().plain(value, path, inside)
 
 
 def check_key(key: str, path: str) -> str:

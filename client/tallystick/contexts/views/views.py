@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, cast
 
 import pycrdt
@@ -28,6 +29,7 @@ from tallystick.contexts.views.root import (
     known_roots,
     read_items,
     read_list,
+    typed_roots,
 )
 from tallystick.contexts.views.set import SetView
 from tallystick.contexts.views.text import TextView
@@ -58,6 +60,7 @@ class Views:
         self._held = held
         self._make_claims = claims_of
         self._kept: dict[tuple[type[AnyView], str], AnyView] = {}
+        self._read_texts: dict[str, bytearray] = {}  # limited by the number of roots
 
     def map(self, name: str) -> MapView:
         """Return a root as a map."""
@@ -69,7 +72,7 @@ class Views:
 
     def text(self, name: str) -> TextView:
         """Return a root as a text."""
-        return self._view(TextView, name, lambda: TextView(self._held, name))
+        return self._view(TextView, name, lambda: TextView(self._held, name, self._read_texts))
 
     def counter(self, name: str) -> CounterView:
         """Return a root as a counter."""
@@ -98,7 +101,25 @@ class Views:
             found = infer_type(doc, name, roots) if kind is None else TYPES[kind]
             if found is not None:  # else it was only accessed, and has no content
                 shown[name] = was_read(name, cast("JSON", to_plain(kind, _read(doc, name, found))))
+                if found is pycrdt.Text:
+                    self._read_texts[name] = bytearray(str(shown[name]).encode())
         return shown
+
+    def forget_reads(self) -> None:
+        """Forget which texts the program has read, since it has replaced them in another way."""
+        self._read_texts.clear()
+
+    @contextmanager
+    def reverting(self) -> Iterator[None]:
+        """Forget the reads of the texts that the block takes back, or `set` would take that for another's change."""
+        roots = typed_roots(self._held.doc)
+        before = {name: str(root) for name in self._read_texts if isinstance(root := roots.get(name), pycrdt.Text)}
+        try:
+            yield
+        finally:
+            for name, text in before.items():
+                if text != str(roots[name]):
+                    self._read_texts.pop(name, None)
 
     def close(self) -> None:
         """Stop observing texts for their anchors, and maps for their keys."""

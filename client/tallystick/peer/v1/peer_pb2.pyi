@@ -1137,6 +1137,7 @@ class CompareContextsRequest(_message.Message):
     SKIPS_CONTENT_FIELD_NUMBER: _builtins.int
     BACKUP_NODE_ID_FIELD_NUMBER: _builtins.int
     BACKUP_HOLD_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
     list: _builtins.bool
     """list the documents under the prefixes instead of range digests"""
     guid: _builtins.bytes
@@ -1153,6 +1154,10 @@ class CompareContextsRequest(_message.Message):
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Prefixes of the SHA-256 of a guid: at most 3 nibbles, one byte (0 to 15) each. An empty prefix matches all."""
 
+    @_builtins.property
+    def turn(self) -> Global___TurnRequest:
+        """with `guid`, to the leader; if set, nothing is compared"""
+
     def __init__(
         self,
         *,
@@ -1163,14 +1168,46 @@ class CompareContextsRequest(_message.Message):
         skips_content: _builtins.bool = ...,
         backup_node_id: _builtins.str = ...,
         backup_hold: Global___BackupHold.ValueType = ...,
+        turn: Global___TurnRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["turn", b"turn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "backup_hold", b"backup_hold", "backup_node_id", b"backup_node_id", "guid", b"guid", "list", b"list", "prefixes", b"prefixes", "skips_content", b"skips_content"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_guid", b"after_guid", "backup_hold", b"backup_hold", "backup_node_id", b"backup_node_id", "guid", b"guid", "list", b"list", "prefixes", b"prefixes", "skips_content", b"skips_content", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CompareContextsRequest: _TypeAlias = CompareContextsRequest  # noqa: Y015
+
+@_typing.final
+class TurnRequest(_message.Message):
+    """The edits that runs make to one document take turns."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BEGIN_FIELD_NUMBER: _builtins.int
+    RENEW_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    begin: _builtins.str
+    """identifies the client"""
+    renew: _builtins.bytes
+    """the token of the turn"""
+    end: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        begin: _builtins.str = ...,
+        renew: _builtins.bytes = ...,
+        end: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "begin", b"begin", "end", b"end", "renew", b"renew"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "begin", b"begin", "end", b"end", "renew", b"renew"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["begin", "renew", "end"]  # noqa: Y015
+    _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
+
+Global___TurnRequest: _TypeAlias = TurnRequest  # noqa: Y015
 
 @_typing.final
 class CompareContextsReply(_message.Message):
@@ -1181,12 +1218,15 @@ class CompareContextsReply(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     SEAL_FIELD_NUMBER: _builtins.int
     IS_HELD_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
     RESTORING_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     seal: _builtins.int
     """with `guid`: position of the SealContext that this node has applied; 0: none"""
     is_held: _builtins.bool
     """with `backup_hold`: the hold has lasted until now"""
+    turn: _builtins.bytes
+    """with `turn`: the token of the asker's turn; empty if it has none"""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeDigest]:
         """for each prefix, the non-empty ones of its 16 subranges"""
@@ -1205,11 +1245,12 @@ class CompareContextsReply(_message.Message):
         more: _builtins.bool = ...,
         seal: _builtins.int = ...,
         is_held: _builtins.bool = ...,
+        turn: _builtins.bytes = ...,
         restoring: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "is_held", b"is_held", "more", b"more", "ranges", b"ranges", "restoring", b"restoring", "seal", b"seal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "is_held", b"is_held", "more", b"more", "ranges", b"ranges", "restoring", b"restoring", "seal", b"seal", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -75,6 +75,11 @@ def _context(right: Right) -> Needs:
     return lambda request: (Need(right, request.context.namespace, request.context.name, Kind.CONTEXT),)
 
 
+def _read_for_run(request: Any) -> Sequence[Need]:
+    """A turn keeps other runs from editing."""
+    return (*_context(READ)(request), *(_context(WRITE)(request) if request.turn_holder else ()))
+
+
 def _prefix(right: Right) -> Needs:
     return lambda request: (_agent_need(right, request.namespace, request.prefix, request, Reach.PREFIX),)
 
@@ -389,7 +394,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
         AllocateWriters=_any(WRITE),
         Sync=Row(_sync, later=_sync_later, trim=_without_new_roots),
         Pull=_context(READ),
-        ReadForRun=_context(READ),
+        ReadForRun=_read_for_run,
         EditForRun=_context(WRITE),
         Presence=lambda message: _context(READ)(message.open),
         History=_context(READ),

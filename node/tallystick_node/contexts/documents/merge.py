@@ -15,6 +15,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
@@ -134,9 +135,11 @@ class UpdateMerger:
             edit.flags.extend(self.schemas.flags(schema, loaded.row.life, loaded.row.number + 1, loaded.crdt, checked))
         stored = self._store(loaded, taken, admitted, deleted, edit, edits, now_unix_ms)
         if is_compared:
-            self.overlaps.compare_update(
-                loaded.row, admitted.update, known, _author_of(admitted, edit, edits), loaded.places
+            is_diff = (
+                edits or admitted.repeats or not edit.writer or edit.cause in (limits.WEB_CAUSE, limits.RESENT_CAUSE)
             )
+            author, find_places = _author_of(admitted, edit, edits), None if is_diff else partial(_places, loaded)
+            self.overlaps.compare_update(loaded.row, admitted.update, known, author, loaded.places, find_places)
         is_checked = len(loaded.vector) <= own.CHECKED_WRITERS
         return worker_pb2.Merged(
             is_novel=True,
@@ -353,11 +356,15 @@ def check_positions(loaded: LoadedDocument, admitted: ValidatedUpdate, known: Ma
         Invalid: MALFORMED_UPDATE, TOO_DEEP: an element is where it cannot be; TYPE_CLASH: a root would be both a list
             and a text. Nothing was recorded then.
     """
-    if loaded.places is None:
+    if (places := _places(loaded)) is not None:
+        places.add(admitted.update, known, may_clash=False)
+
+
+def _places(loaded: LoadedDocument) -> ElementPositions | None:
+    if loaded.places is None and is_position_checked(loaded, b""):
         loaded.places = _positions_of(loaded)
         loaded.is_unplaced = loaded.places is None
-    if loaded.places is not None:
-        loaded.places.add(admitted.update, known, may_clash=False)
+    return loaded.places
 
 
 def track_positions(

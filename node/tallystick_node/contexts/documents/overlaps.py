@@ -13,7 +13,7 @@ from __future__ import annotations
 import bisect
 import json
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
@@ -27,8 +27,10 @@ from tallystick_node.contexts.updates.lib0 import Id
 from tallystick_node.contexts.updates.overlaps import FOUND, Overlap, RecentEdits
 from tallystick_node.contexts.updates.positions import ElementPositions
 from tallystick_node.contexts.updates.read_values import value_at
-from tallystick_node.contexts.updates.removals import RecentReplacements, RecentTasks
+from tallystick_node.contexts.updates.removals import RecentMoves, RecentReplacements, RecentTasks
 from tallystick_node.contexts.updates.state_vectors import StateVector
+
+type _FindPlaces = Callable[[], ElementPositions | None]
 
 
 class EditAuthors:
@@ -86,16 +88,23 @@ class LayoutCache:
 class _Remembered:
     """Recent structs of a document, and how many overlaps were found since old rows were deleted."""
 
-    __slots__ = ("found", "recent", "replacements", "tasks")
+    __slots__ = ("found", "moves", "recent", "replacements", "tasks")
 
     def __init__(self) -> None:
         self.recent = RecentEdits()
         self.tasks = RecentTasks()
         self.replacements = RecentReplacements()
+        self.moves = RecentMoves()
         self.found = own.OVERLAPS_TRIMMED
 
     def merge(
-        self, update: Update, known: StateVector, number: int, author: int | None, places: ElementPositions | None
+        self,
+        update: Update,
+        known: StateVector,
+        number: int,
+        author: int | None,
+        places: ElementPositions | None,
+        find_places: _FindPlaces | None,
     ) -> list[Overlap]:
         """Return the overlaps of an update, and remember it."""
         found = [
@@ -103,6 +112,8 @@ class _Remembered:
             *self.tasks.merge(update, known, number=number, places=places),
             *self.replacements.merge(update, known, number=number),
         ]
+        if author is not None and find_places is not None:
+            found += list(self.moves.merge(update, found, number=number, author=author, places=find_places))
         paired = {each.first for each in found if each.second is not None}
         found = [each for each in found if each.second is not None or each.first not in paired]  # say it once
         return [each for each in dict.fromkeys(found) if not self.tasks.is_reserved((each.second or each.first).struct)]
@@ -122,6 +133,7 @@ class OverlapFinder:
         known: StateVector,
         author: int | None,
         places: ElementPositions | None = None,
+        find_places: _FindPlaces | None = None,
     ) -> None:
         """Compare a merged update with recent edits.
 
@@ -131,12 +143,15 @@ class OverlapFinder:
             known: the state vector before the merge.
             author: writer of the update; None if there are several.
             places: positions in the document after the merge, if they are known.
+            find_places: returns them even if that takes time. None if the update may repeat old deletions.
         """
         remembered = self._documents.pop(row.life, None) or _Remembered()
         self._documents[row.life] = remembered
         if len(self._documents) > own.OVERLAPS_DOCUMENTS:
             self._documents.popitem(last=False)
-        for turn, overlap in enumerate(remembered.merge(update, known, row.number, author, places)[:FOUND]):
+        for turn, overlap in enumerate(
+            remembered.merge(update, known, row.number, author, places, find_places)[:FOUND]
+        ):
             first, second = overlap.first, overlap.second
             ids = (0, 0) if second is None else (second.struct.writer, second.struct.clock)
             self._database.add_overlap(
@@ -174,7 +189,7 @@ class Overlaps:
 
     def _describe_overlaps(self, loaded: LoadedDocument, page: Sequence[OverlapRow]) -> Iterator[context_pb2.Overlap]:
         layout = self._layouts.of(loaded)
-        ids = [Id(row.first_writer, row.first_clock) for row in page]
+        ids = [Id(row.first_writer, row.first_clock) for row in page if row.first_writer]
         ids += [Id(row.second_writer, row.second_clock) for row in page if row.second_writer]
         authors = EditAuthors(self._database, loaded.row, ids)
         for row in page:
@@ -183,7 +198,7 @@ class Overlaps:
             yield context_pb2.Overlap(
                 number=row.number,
                 path=pointer(path) if path is not None else "",
-                first=authors.of(first),
+                first=authors.of(first) if row.first_writer else self._edit(loaded.row, row.first_number),
                 second=authors.of(second) if row.second_writer else self._edit(loaded.row, row.number),
                 first_value=self._value(loaded.row, row.first_number, first),
                 second_value=self._value(loaded.row, row.number, second) if row.second_writer else b"",

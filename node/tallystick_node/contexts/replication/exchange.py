@@ -32,6 +32,7 @@ from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.contexts.replication.outgoing_stream import ContextLink, LinkDependencies
 from tallystick_node.contexts.replication.receiver import ReceiverCounters, ReceiverDependencies
 from tallystick_node.contexts.replication.servicer import MAINTENANCE_METHOD, MAINTENANCE_SERVICE, ContextServicer
+from tallystick_node.contexts.replication.turns import Turns
 from tallystick_node.contexts.services.document_comparison import Compare, find_differences
 from tallystick_node.peers.grpc_setup import PeerCredentials, open_channel
 from tallystick_node.peers.identity import LocalNode, to_metadata
@@ -68,16 +69,22 @@ class ContextExchange:
         dependencies: objects shared by all links.
         peers: incoming side of the Raft links, whose admission, processes and port for frames are shared.
         credentials: TLS credentials, or None to connect without TLS.
+        led_term: as for `Turns`.
     """
 
     def __init__(
-        self, dependencies: LinkDependencies, peers: PeerServicer, credentials: PeerCredentials | None
+        self,
+        dependencies: LinkDependencies,
+        peers: PeerServicer,
+        credentials: PeerCredentials | None,
+        led_term: Callable[[], int] = lambda: 0,
     ) -> None:
         self._dependencies = dependencies
         self._credentials = credentials
         self._rng = random.Random(dependencies.host.random_bytes(16))
         self._peers: dict[str, _Peer] = {}
         self._holds = BackupHolds()
+        self._turns = Turns(led_term, dependencies.host.random_bytes)
         self.restoring: Sequence[tuple[bytes, int]] = ()
         self._tasks = LongLivedTasks()
         self._worker = dependencies.worker_of()
@@ -147,6 +154,8 @@ class ContextExchange:
         """Answer a comparison request for this node. Raises as `DocumentWorker.ask`."""
         if action := request.backup_hold:
             return peer_pb2.CompareContextsReply(is_held=self._holds.answer(action, request.backup_node_id))
+        if request.HasField("turn"):
+            return peer_pb2.CompareContextsReply(turn=await self._turns.answer(request.guid, request.turn))
         ranges = worker_pb2.Ranges(compare=request)
         seal = self._dependencies.seal_of(request.guid) if request.guid else 0
         restoring = {writer for guid, writer in self.restoring if guid == request.guid}

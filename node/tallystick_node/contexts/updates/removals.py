@@ -1,17 +1,19 @@
-"""Finds overlaps with a removal that the ids of two edits alone don't show: of a task, and of words in a text.
+"""Finds overlaps with a removal that the ids of two edits alone don't show: of a task, of words, and of list items.
 
 - Each field of a task is a key of its own, so a new field has no link to a removal of the others. Clients therefore
   leave a deleted key in the reserved root when they remove a whole task, and when they make one without a status. A
   removal overlaps with the fields of other writers that outlive it, and with those that follow it unless their author
   created the task again.
 - Two replacements in a text overlap if both deleted the same character.
+- Two edits overlap if both deleted the same item of a list, and one or both also inserted into that list. That is how
+  an item is moved or replaced, so it is now there twice, or has come back.
 - As in `overlaps.py`, only recent edits are compared, so not every overlap is found.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from tallystick_node.contexts.updates import delete_sets as deletions
@@ -27,6 +29,11 @@ _REMOVED: Final = "removed"
 _ADDED: Final = "added"
 _RESTORED: Final = "restored"
 _STATUS: Final = "status"
+_ITEMS: Final = (Kind.ANY, Kind.BINARY, Kind.TYPE)
+_PARTS: Final = 64
+"""An edit is compared by this many inserted runs, and only if it has at most as many deleted ranges."""
+NO_STRUCT: Final = Struct(0, 0, 0, Kind.GC, None, None, None, None, (0, 0), -1)
+"""Stands for the struct of an earlier edit that has only deleted."""
 
 type _Task = tuple[str, str]
 """Name of a board, and of a task on it."""
@@ -162,6 +169,67 @@ class RecentReplacements:
                     yield Overlap(OverlapKind.INSERT, other, edited)
             start = next(first for first, stop in update.deletes[origin.writer] if origin.clock < stop)
             self._recent.append((edited, origin, start))
+
+
+class _Deletion(NamedTuple):
+    number: int
+    author: int
+    deletes: deletions.Deletes
+    inserted: list[Struct]
+
+    def insertion(self, places: ElementPositions, place: Position) -> EditedElement | None:
+        return next((EditedElement(self.number, each) for each in self.inserted if places.of(_id(each)) == place), None)
+
+
+class RecentMoves:
+    """The last edits of one document that have deleted something."""
+
+    def __init__(self) -> None:
+        self._recent: deque[_Deletion] = deque(maxlen=WINDOW // 4)
+
+    def merge(
+        self,
+        update: Update,
+        found: list[Overlap],
+        *,
+        number: int,
+        author: int,
+        places: Callable[[], ElementPositions | None],
+    ) -> Iterator[Overlap]:
+        """Compare one edit with recent ones, and remember it. It must not be a diff, which repeats old deletions.
+
+        Args:
+            found: the edit's other overlaps, which are not reported again.
+        """
+        if not 0 < sum(map(len, update.deletes.values())) <= _PARTS:
+            return
+        inserted = [each for each in update.structs if each.kind in _ITEMS and each.key is None][:_PARTS]
+        own = _Deletion(number, author, update.deletes, inserted)
+        for other in self._recent:
+            if other.author == author or not (inserted or other.inserted) or not (both := _in_both(own, other)):
+                continue
+            if (known := places()) is None:
+                break
+            reported = {known.of(_id(each.first.struct)) for each in found if each.first.number == other.number}
+            for place in dict.fromkeys(map(known.of, both)):
+                if place is None or place.key is not None or place in reported:
+                    continue
+                first, second = (edit.insertion(known, place) for edit in (other, own))
+                if first or second:
+                    kind = OverlapKind.INSERT if first and second else OverlapKind.DELETE
+                    yield Overlap(kind, first or EditedElement(other.number, NO_STRUCT), second)
+        self._recent.append(own)
+
+
+def _in_both(one: _Deletion, other: _Deletion) -> list[Id]:
+    """Return the first id of each range that both edits have deleted."""
+    return [
+        Id(writer, start)
+        for writer in sorted(one.deletes.keys() & other.deletes.keys())
+        for mine, theirs in ((one.deletes, other.deletes), (other.deletes, one.deletes))
+        for start, _ in mine[writer]
+        if deletions.contains(theirs, writer, start)
+    ]
 
 
 def _task_in(path: str) -> _Task:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from random import Random
 
 import pytest
 
 from tallystick.contexts.views.text import RUN_BYTES
 from tallystick.contexts.views.text_edits import common_items, text_edits
+from tallystick.errors import Conflict
 from tests.unit.client.contexts.views.helpers import exchange, pair
 
 
@@ -107,3 +109,45 @@ def test_a_streamed_text_is_stored_in_short_runs_and_read_whole() -> None:
     exchange(here, there)
     assert str(text) == str(there.views.text("t")) == wanted + piece * 60
     assert (piece * (RUN_BYTES // len(piece) + 2)).encode() not in there.doc.get_update()
+
+
+@pytest.mark.parametrize("has_base", [False, True])
+@pytest.mark.parametrize(
+    ("ours", "theirs", "expected"),
+    [
+        ("one 2 three\n", "one two three\nfour\n", "one 2 three\nfour\n"),
+        ("one 2 three\n", "zéro one two\n", "zéro one 2\n"),
+        ("one 2 three\n", "one 2 three\n", "one 2 three\n"),
+        ("", "one two three\nfour\n", "four\n"),
+        ("uno dos tres\n", "one two and three\n", "uno dos tres and\n"),
+        ("one two three\nfour\nfive\n", "one two three\nfour\n", "one two three\nfour\nfive\n"),
+        ("one\n", "one two\n", "one\n"),
+        ("one 2 three\n", "one II three\n", None),
+        ("one 2 three\n", "one three\n", None),
+    ],
+)
+def test_a_rewrite_keeps_what_came_after_its_read(ours: str, theirs: str, expected: str | None, has_base: bool) -> None:
+    here, there = pair()
+    (text := here.views.text("t")).append("one two three\n")
+    seen = str(text)
+    exchange(here, there)
+    there.views.text("t").set(theirs)
+    exchange(here, there)
+    if has_base:
+        assert str(text) == theirs  # Another task reads it.
+    with pytest.raises(Conflict) if expected is None else nullcontext():
+        text.set(ours, base=seen if has_base else None)
+    assert str(text) == (theirs if expected is None else expected)
+
+
+def test_a_rewrite_replaces_own_edits_but_never_an_addition_that_was_not_read() -> None:
+    here, there = pair()
+    (text := here.views.text("t")).set("one\n")
+    text.insert(0, "é ")
+    exchange(here, there)
+    there.views.text("t").append("theirs\n")
+    exchange(here, there)
+    text.append("more\n")
+    text.set("two\n")
+    text.set("three\n")
+    assert str(text) == "three\ntheirs\n"

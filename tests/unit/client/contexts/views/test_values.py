@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import datetime
 import enum
 import math
 from collections import OrderedDict
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import pycrdt
 import pytest
@@ -171,10 +173,49 @@ def test_value_is_a_copy() -> None:
     value: list[ValueLike] = [1]
     peer.views.map("m")["k"] = value
     value.append(2)
-    read = peer.views.map("m")["k"]
-    assert isinstance(read, list)
-    read.append(3)
     assert peer.views.map("m")["k"] == [1]
+
+
+def _filled() -> Any:
+    views = Peer().views
+    views.map("m")["t/k"] = {"l": [1]}
+    views.list("l").append({"l": [1]})
+    views.register("r").set({"l": [1]})
+    views.board("b").set("t", l=[1])
+    return views
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda views: views.map("m")["t/k"],
+        lambda views: views.map("m").below("t")["k"],
+        lambda views: views.map("m").setdefault("new", {"l": [1]}),
+        lambda views: views.list("l")[0],
+        lambda views: next(iter(views.list("l"))),
+        lambda views: views.register("r").value,
+        lambda views: views.board("b")["t"],
+        lambda views: views.board("b").tasks()["t"],
+    ],
+)
+def test_a_value_that_was_read_refuses_changes_but_its_copy_does_not(read: Callable[[Any], Any]) -> None:
+    value = read(_filled())
+    for change in (lambda: value.update(k=2), lambda: value.__setitem__("l", 2), lambda: value["l"].append(2)):
+        with pytest.raises(Invalid) as raised:
+            change()
+        assert raised.value.reason is Reason.INVALID_OPERATION
+    copy.deepcopy(value)["l"].append(2)
+    assert value == {"l": [1]}
+
+
+def test_changes_that_reach_the_document_are_allowed() -> None:
+    views = _filled()
+    views.map("m")["t/k"] |= {"n": [1]}
+    views.map("m")["n"] = views.map("m")["t/k"]["n"]
+    views.map("m")["n"] += [2]
+    assert views.map("m").to_dict() == {"n": [1, 2], "t/k": {"l": [1], "n": [1]}}
+    views.map("m").pop("n").append(3)
+    views.list("l").pop()["l"].append(3)
 
 
 @pytest.mark.parametrize(
