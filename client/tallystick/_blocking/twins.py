@@ -1869,29 +1869,31 @@ class SyncAgent:
         """Ask a person a question and wait for the answer (human in the loop), also across restarts of the program.
 
         The question is stored, so any client can answer it: with `Client.answer`, in the console, or with the command
-        `tallystick answer ID yes`, which this call logs. In a run, an answer belongs to this question in this run. If
-        the text of the question changes, it counts as a new question.
+        `tallystick answer ID yes`, which this call logs at the level INFO. In a run, each call needs its own answer,
+        also if an equal one has had a timeout. An answer that `as_type` refuses is dropped, and the call keeps waiting.
 
         Example:
             if agent.ask(f"Refund order {order}?"):
                 refund(order)
 
-        With `timeout_s=0`, the call only looks for an answer. If there is none, a plain run gets `TimeoutError`, so
-        that other runs of the agent can continue meanwhile. A workflow gets `TimeoutError` only if the call is inside a
+        With `timeout_s=0`, the call only looks for an answer, and the next equal call is about the same question. If
+        there is no answer, a plain run gets `TimeoutError`, so that other runs of the agent can continue meanwhile.
+        A workflow gets `TimeoutError` only if the call is inside a
         `try` that has an `except` clause, inside a `with` block, or in a further task, thread or step. Anywhere else,
         the workflow is suspended until the answer comes. In that case, `Agent.run` raises `TimeoutError` to its caller,
         and continues the run when it is called again.
 
         Args:
             question: A text or any other JSON value. The question and its answer can each have up to 256 KiB.
-            id: A name of up to 150 characters for the question, which is required outside a run. A repeated call with
-                the same id waits for the same answer. In a workflow, the question ends with its run. Elsewhere, it
-                lasts until you call `Client.withdraw` or delete the agent, so a later run gets the same answer.
+            id: A name of up to 150 characters for the question, which is required outside a run. There, a repeated
+                call gets the same answer until you call `Client.withdraw` or delete the agent. In a run, further
+                equal questions get the id with a suffix. A workflow's question ends with its run, and that of a plain
+                run lasts until a run has taken its answer.
             response_schema: A JSON Schema, or a type that Pydantic knows, for the answer. The default is yes or no.
             as_type: Return the answer as this type, such as a Pydantic model. It is also the default `response_schema`.
             timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. After a
-                timeout, the question stays open, and a replay of the run gets the same timeout. A late answer counts
-                only if the code asks the same question again. Otherwise, the worker logs it when the run ends.
+                timeout, the question stays open until the run ends or asks the same again. A replay of the run gets
+                the same timeout, and a workflow logs a late answer without using it.
 
         Returns:
             `True` or `False`, a JSON value that fits `response_schema`, or a value of `as_type`.
@@ -1900,9 +1902,6 @@ class SyncAgent:
             TimeoutError: No answer has come in time.
             NotFound: The question was withdrawn.
             AlreadyExists: The agent is already asking a different question with this id.
-            Invalid: The answer fits the schema, but `as_type` refuses it (`SCHEMA_VIOLATION`). The schema checks
-                neither validators nor formats such as that of a date. Catch this error and ask again, with another
-                `id` if you pass one, since a retry gets the same answer.
         """
         return self._portal.run(
             self._inner.ask(question, id=id, response_schema=response_schema, as_type=as_type, timeout_s=timeout_s)
@@ -2214,7 +2213,8 @@ class SyncAgent:
     def send(self, message: object, *, key: Key | None = None) -> None:
         """Add a message to the agent's inbox, where it stays until a workflow of the agent calls `receive`.
 
-        Any client can send a message without holding the lease. Sending a message starts no run.
+        Any client can send a message without holding the lease. Sending a message starts no run. Whichever run
+        calls `receive` next gets it, so use `RunHandle.send` for a reply to one run.
 
         Example:
             client.agent("table/7").send("soup", key="order-1")

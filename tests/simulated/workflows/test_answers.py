@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from datetime import date
 
 import pytest
 
@@ -99,6 +100,27 @@ async def test_a_late_answer_does_not_count_for_the_next_item(cluster, client, w
         await asyncio.sleep(30)
     await client.answer(await only_question(client), value=False)
     assert await running == [None, False]
+
+
+async def asks_for_day(agent):
+    return (await agent.ask("When?", id="day", as_type=date)).isoformat()
+
+
+durable_asks_for_day = tallystick.workflow(asks_for_day, name="durable-asks-for-day")
+
+
+@pytest.mark.parametrize("where", ["no run", "plain", "workflow"])
+@simulated()
+async def test_an_answer_that_only_the_type_refuses_leaves_the_question_open(cluster, client, where):
+    agent, function = client.agent("a"), durable_asks_for_day if where == "workflow" else asks_for_day
+    running = asyncio.create_task(function(agent) if where == "no run" else agent.run(function))
+    first = await only_question(client)
+    for count in (1, 2):
+        await client.answer("day", "2026-02-30")
+        again = await only_question(client)
+        assert (again.tag, again.dropped_answers, bool(again.problem)) == (first.tag, count, True)
+    await client.answer("day", "2026-02-28")
+    assert await running == "2026-02-28"
 
 
 @simulated()
