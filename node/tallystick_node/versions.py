@@ -24,6 +24,12 @@ class Since(enum.IntEnum):
     """The notes of a run don't reset its count of lost workers."""
     JOURNALED_RUNS = 9
     """A worker of 0.4.0 gets no run that a later worker has claimed."""
+    KEPT_KEYS = 9
+    """A log keeps the idempotency keys that callers have chosen for a day."""
+    SPARED_ONCE_STEPS = 9
+    """The deletion of idle agents spares those that have steps with `once_per`."""
+    CHECKED_STARTS = 9
+    """A start retries a failed run only once its caller has seen the failure, and a known id needs equal options."""
     KEPT_BEGINS = 9
     """Retention keeps the mutations that have begun the steps of runs."""
     MESSAGES_TO_RUNS = 9

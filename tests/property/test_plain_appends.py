@@ -97,5 +97,6 @@ def test_only_plain_appends_go_the_short_way() -> None:
     assert not logs._is_plain(
         log, replace(plain, mutations=(mutation._replace(observed=(ObservedLog("b", MAIN, 1),)),)), []
     )
+    assert not logs._is_plain(log, replace(plain, keeps_key=True), [])
     assert not logs._is_plain(log._replace(next_key=5), plain, [])
     assert not logs._is_plain(log, plain, [(1, None)])

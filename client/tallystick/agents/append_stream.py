@@ -201,6 +201,8 @@ class AppendStream:
             epoch=self._fence.epoch,
             actor=self._actor,
         )
+        if idempotency_key is not None:
+            request.keeps_key = True
         if not request.epoch:  # A lease guards its own writes.
             request.for_run = for_run(self._calls, self._ref.namespace)
         convert.add_mutations(request, mutations)

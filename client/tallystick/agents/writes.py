@@ -90,6 +90,8 @@ async def append(
         epoch=writer.fence.epoch,
         actor=writer.actor,
     )
+    if idempotency_key is not None:
+        request.keeps_key = True
     # A lease guards its own writes, and a run that is gone may still withdraw its questions.
     if not request.epoch and (expected_seq == 0 or not writer.name.startswith(QUESTIONS)):
         request.for_run = for_run(calls, writer.ref.namespace)

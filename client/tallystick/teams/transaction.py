@@ -165,7 +165,7 @@ class TeamTransaction:
             namespace=namespace, idempotency_key=calls.key(idempotency_key), actor=actor
         )
         self._request.for_run = for_run(calls, namespace)
-        self._has_callers_key = idempotency_key is not None
+        self._has_callers_key = self._request.keeps_key = idempotency_key is not None
         self._timeout_s = timeout_s
         self._parts: dict[tuple[str, str], TransactionPart] = {}
         self._prefixes: set[str] = set()

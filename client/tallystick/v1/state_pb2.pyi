@@ -320,6 +320,7 @@ class AppendRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     EXPECTED_HASH_FIELD_NUMBER: _builtins.int
+    KEEPS_KEY_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     idempotency_key: _builtins.str
     """Retries with the same key take effect only once. At most 64 bytes."""
@@ -330,6 +331,8 @@ class AppendRequest(_message.Message):
     actor: _builtins.str
     expected_hash: _builtins.bytes
     """Refused as Conflict unless the hash of the log's last mutation begins with these bytes."""
+    keeps_key: _builtins.bool
+    """Remember the key for at least a day, however many writes follow. Set it in every attempt."""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     @_builtins.property
@@ -351,11 +354,12 @@ class AppendRequest(_message.Message):
         actor: _builtins.str = ...,
         checkpoint: Global___CheckpointRequest | None = ...,
         expected_hash: _builtins.bytes = ...,
+        keeps_key: _builtins.bool = ...,
         for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "checkpoint", b"checkpoint", "expected_seq", b"expected_seq"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "for_run", b"for_run", "idempotency_key", b"idempotency_key", "mutations", b"mutations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "for_run", b"for_run", "idempotency_key", b"idempotency_key", "keeps_key", b"keeps_key", "mutations", b"mutations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015

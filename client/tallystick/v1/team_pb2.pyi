@@ -66,6 +66,7 @@ class TransactRequest(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    KEEPS_KEY_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     idempotency_key: _builtins.str
@@ -73,6 +74,8 @@ class TransactRequest(_message.Message):
     the key.
     """
     actor: _builtins.str
+    keeps_key: _builtins.bool
+    """as in AppendRequest"""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     @_builtins.property
@@ -86,11 +89,12 @@ class TransactRequest(_message.Message):
         parts: _abc.Iterable[Global___TransactionPart] | None = ...,
         idempotency_key: _builtins.str = ...,
         actor: _builtins.str = ...,
+        keeps_key: _builtins.bool = ...,
         for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "idempotency_key", b"idempotency_key", "namespace", b"namespace", "parts", b"parts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "for_run", b"for_run", "idempotency_key", b"idempotency_key", "keeps_key", b"keeps_key", "namespace", b"namespace", "parts", b"parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -383,6 +383,9 @@ class RunResponse(_message.Message):
     IS_TIME_UNKNOWN_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     HAS_CALLER_FIELD_NUMBER: _builtins.int
+    IS_LEFT_FAILED_FIELD_NUMBER: _builtins.int
+    RENEWALS_FIELD_NUMBER: _builtins.int
+    CONTINUED_BY_FIELD_NUMBER: _builtins.int
     CAN_WAIT_FOR_VALUES_FIELD_NUMBER: _builtins.int
     CAN_CANCEL_DESCENDANTS_FIELD_NUMBER: _builtins.int
     now_unix_ms: _builtins.int
@@ -396,7 +399,13 @@ class RunResponse(_message.Message):
     at_unix_ms: _builtins.int
     """of a replayed StartRun: the time for which the run was planned, if that is known"""
     has_caller: _builtins.bool
-    """of a replayed StartRun: another caller is connected that executes only this run"""
+    """of GetRun and a replayed StartRun: a caller of this run is connected to this node"""
+    is_left_failed: _builtins.bool
+    """of StartRun with `shows_failure`: the run is an earlier one, and nothing was changed"""
+    renewals: _builtins.int
+    """of GetRun: how often the lease of a running run has been renewed"""
+    continued_by: _builtins.str
+    """of GetRun: the id in the last start that has continued the run"""
     can_wait_for_values: _builtins.bool
     """always true; clients of 0.4.0 read it"""
     can_cancel_descendants: _builtins.bool
@@ -417,12 +426,15 @@ class RunResponse(_message.Message):
         is_time_unknown: _builtins.bool = ...,
         at_unix_ms: _builtins.int = ...,
         has_caller: _builtins.bool = ...,
+        is_left_failed: _builtins.bool = ...,
+        renewals: _builtins.int = ...,
+        continued_by: _builtins.str = ...,
         can_wait_for_values: _builtins.bool = ...,
         can_cancel_descendants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "can_cancel_descendants", b"can_cancel_descendants", "can_wait_for_values", b"can_wait_for_values", "has_caller", b"has_caller", "has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "can_cancel_descendants", b"can_cancel_descendants", "can_wait_for_values", b"can_wait_for_values", "continued_by", b"continued_by", "has_caller", b"has_caller", "has_later_writes", b"has_later_writes", "header", b"header", "is_left_failed", b"is_left_failed", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "renewals", b"renewals", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -446,6 +458,9 @@ class StartRunRequest(_message.Message):
     INHERITS_CANCEL_FIELD_NUMBER: _builtins.int
     DETAILED_ARGUMENTS_FIELD_NUMBER: _builtins.int
     RESERVES_FIELD_NUMBER: _builtins.int
+    SHOWS_FAILURE_FIELD_NUMBER: _builtins.int
+    FAILED_EPOCH_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -466,6 +481,13 @@ class StartRunRequest(_message.Message):
     """`arguments` with further keys, which don't identify the run. It is stored in their place."""
     reserves: _builtins.bool
     """The caller executes the run itself. Whenever the run is ready, workers leave it alone for ten seconds."""
+    shows_failure: _builtins.bool
+    """With `continues`: return a failed run as it is, with `is_left_failed`. It is retried only if `failed_epoch` is its
+    epoch, and nobody has written to the agent since it failed.
+    """
+    failed_epoch: _builtins.int
+    options: _builtins.int
+    """A digest of the options as the caller gave them, or 0. A known id with another digest is refused as KEY_REUSED."""
     for_run: _builtins.str
     """the token of the run that writes this; refused as StaleOwner if that run is gone"""
     budget: _builtins.bytes
@@ -491,12 +513,15 @@ class StartRunRequest(_message.Message):
         inherits_cancel: _builtins.bool = ...,
         detailed_arguments: _builtins.bytes = ...,
         reserves: _builtins.bool = ...,
+        shows_failure: _builtins.bool = ...,
+        failed_epoch: _builtins.int = ...,
+        options: _builtins.int = ...,
         for_run: _builtins.str = ...,
         budget: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "for_run", b"for_run", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "failed_epoch", b"failed_epoch", "for_run", b"for_run", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "options", b"options", "parent", b"parent", "reserves", b"reserves", "shows_failure", b"shows_failure", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

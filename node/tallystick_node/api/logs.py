@@ -60,6 +60,7 @@ from tallystick_node.storage.state.queries import (
     StateQueries,
     StateRead,
 )
+from tallystick_node.versions import Since
 
 WINDOW_REQUESTS: Final = 64
 """Maximum number of requests of a stream that wait here. HTTP/2 flow control delays further ones."""
@@ -96,6 +97,8 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
     @calls.unary
     async def Append(self, request: state_pb2.AppendRequest, context: Context) -> state_pb2.AppendResponse:
         timeout_s = calls.timeout_s(context)
+        if request.keeps_key:
+            await self._log.wait_version(Since.ALWAYS, "writing", timeout_s)  # `_admit` needs to know the version.
         append = self._admit(request, context)
         deadline = deadline_in(timeout_s)
         if self._is_free_of_schemas(append):
@@ -154,6 +157,8 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         self, requests: Sequence[state_pb2.AppendRequest], contexts: Sequence[Context], timeout_s: float
     ) -> list[AppendResult | Refused]:
         """Commit appends in order, and return a result or refusal for each."""
+        if any(request.keeps_key for request in requests):
+            await self._log.wait_version(Since.ALWAYS, "writing", timeout_s)
         admitted: list[RequestedAppend | Refused] = []
         for request, context in zip(requests, contexts, strict=True):
             try:
@@ -191,6 +196,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             checkpoint=checkpoint,
             for_run=request.for_run,
             expected_hash=request.expected_hash,
+            keeps_key=request.keeps_key and self._log.version >= Since.KEPT_KEYS,
         )
         return RequestedAppend(command, request.mutations, request.idempotency_key)
 

@@ -33,6 +33,7 @@ from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import AtSeq, StateQueries
+from tallystick_node.versions import Since
 
 _IDLE_PAGE: Final = 200
 _ORDERED_BY_NAME: Final = 2
@@ -52,6 +53,9 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
     async def Transact(self, request: team_pb2.TransactRequest, context: Context) -> team_pb2.TransactResponse:
         timeout_s = calls.timeout_s(context)
         command = self._transaction(request, calls.actor(context, request.actor))
+        if request.keeps_key:
+            await self._log.wait_version(Since.ALWAYS, "writing", timeout_s)
+            command = replace(command, keeps_key=self._log.version >= Since.KEPT_KEYS)
         command = with_key(command, request.idempotency_key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
         done = await self._checks.transact(command, [part.mutations for part in request.parts], timeout_s)
@@ -113,6 +117,7 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
             actor=calls.actor(context, request.actor),
             is_batch=True,
             idle_before_unix_ms=max(1, request.before_unix_ms),
+            spares_once_steps=self._log.version >= Since.SPARED_ONCE_STEPS,
         )
         return await self._delete_batch(command, request.idempotency_key, context)
 

@@ -90,6 +90,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         if request.timeout_ms and not is_delayed:  # A delayed claim counts the time limit from this command.
             await self._log.confirm_time(calls.timeout_s(context))
         now = await self._known_unix_ms(context) if is_delayed else self._log.unix_ms()
+        await self._log.wait_version(Since.ALWAYS, "writing", calls.timeout_s(context))
+        is_checked = self._log.version >= Since.CHECKED_STARTS
         command = runs.StartRun(
             now,
             target,
@@ -108,6 +110,9 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             reserves=request.reserves,
             budget=request.budget,
             for_run=request.for_run,
+            shows_failure=is_checked and request.shows_failure,
+            failed_epoch=request.failed_epoch if is_checked else 0,
+            options=request.options if is_checked else 0,
         )
         response = await self._submit(command, context)
         if response.replayed:
@@ -121,7 +126,11 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         target = _target(request.agent)
         # Workers count their timers from the time in a brief answer.
         await (self._log.confirm_time if request.is_brief else self._log.catch_up)(calls.timeout_s(context))
-        response = self._response(self._find(target, request.id), () if request.is_brief else tuple(Text))
+        run = self._find(target, request.id)
+        response = self._response(run, () if request.is_brief else tuple(Text))
+        response.has_caller, response.continued_by = run.number in self._callers, run.continued_by
+        if run.status is RunStatus.RUNNING and (lease := self._read(lambda: self._reads.leases.lease(target))):
+            response.renewals = lease.mark
         await self._add_takers(target.namespace, [response.run], response.now_unix_ms)
         return response
 
@@ -511,7 +520,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     ) -> pb.RunResponse:
         done = await self._log.submit(command, calls.timeout_s(context), RunsResult)
         response = self._response(done.runs[0], replayed=done.replayed)
-        response.has_later_writes = done.has_later_writes
+        response.has_later_writes, response.is_left_failed = done.has_later_writes, done.is_left_failed
         return response
 
     async def _submit_schedule(

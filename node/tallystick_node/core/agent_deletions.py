@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick._model.names import QUESTIONS
@@ -46,6 +47,7 @@ class DeleteAgents:
         is_batch: delete the first agents of the only prefix, instead of refusing too many.
         after: with `is_batch`, only agents whose names sort after this one.
         idle_before_unix_ms: unless it is 0, skip the named agents that have not been idle since before this time.
+        spares_once_steps: an agent that has a step with `once_per` is never idle.
         for_run: as in `Append`.
     """
 
@@ -60,6 +62,7 @@ class DeleteAgents:
     after: str = ""
     for_run: str = ""
     idle_before_unix_ms: int = 0
+    spares_once_steps: bool = False
 
     def check(self) -> None:
         checks.check_actor(self.actor)
@@ -124,7 +127,8 @@ def delete_agents(tables: Tables, command: DeleteAgents) -> Applied:
         return Applied(_replay(tables, command, known))
     checks.find_writer(tables, command.namespace, command.for_run)
     if since := command.idle_before_unix_ms:
-        idle = [each for each in command.agents if not why_kept(tables, Target(command.namespace, each.agent), since)]
+        is_kept = partial(why_kept, tables, before_unix_ms=since, spares_once_steps=command.spares_once_steps)
+        idle = [each for each in command.agents if not is_kept(Target(command.namespace, each.agent))]
         command = replace(command, agents=tuple(idle))
     logs, more = _select(tables, command)
     _check(tables, command, logs)

@@ -1,6 +1,7 @@
 """Recognize retries by their idempotency keys, so that a request is applied once.
 
 - A log remembers the keys of its newest writes. Those of transactions are in `transactions.py`.
+- A key that a caller has chosen is also kept under a name with its day, until the log's time is two days further.
 - The key of a deletion is stored with the deletion, since its log is gone.
 - A receipt is a key that the cluster stores, for a command after which no log may be left to hold one. Its name covers
   what the request names, so the same key may be used for other agents.
@@ -11,7 +12,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import checks, limits
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
     from tallystick_node.core.logs import DeletedEvent
     from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import Target
+
+KEPT: Final = "\U0010ffff" * 17
+"""Begins the names of kept keys. They sort after any key of a client, so ordinary writes never have to scan them."""
 
 
 class Receipt(NamedTuple):
@@ -55,7 +59,7 @@ class ReceiptTables(Protocol):
 
 
 def find_replayed[EventT: Event](
-    tables: Tables, log: LogRecord, idempotency: Idempotency | None, *kinds: type[EventT]
+    tables: Tables, log: LogRecord, idempotency: Idempotency | None, *kinds: type[EventT], is_kept: bool = False
 ) -> tuple[EventT, RememberedKey] | None:
     """Return the event of the first attempt and its remembered key if this is a retry, else None.
 
@@ -64,7 +68,7 @@ def find_replayed[EventT: Event](
     """
     if idempotency is None or log.next_key == 0:
         return None
-    known = tables.remembered(log.number, idempotency.key)
+    known = recall_key(tables, log, idempotency.key, is_kept=is_kept)
     if known is None:
         return None
     event = tables.event(known.position)
@@ -73,24 +77,47 @@ def find_replayed[EventT: Event](
     return event, known
 
 
+def recall_key(tables: Tables, log: LogRecord, key: str, *, is_kept: bool) -> RememberedKey | None:
+    """Return what a log remembers of a key. With `is_kept`, it may be older than the log's newest keys."""
+    known = tables.remembered(log.number, key)
+    if known is None and is_kept and log.first_key:
+        day = log.time_unix_ms // limits.KEYS_KEPT_MS
+        names = (_kept_name(each, key) for each in (day, day - 1))
+        return next(filter(None, (tables.remembered(log.number, name) for name in names)), None)
+    return known
+
+
 def must_forget_keys(log: LogRecord) -> bool:
     """Return whether the next idempotency key of a log replaces the oldest ones."""
     return log.next_key + 1 - log.first_key >= limits.KEYS_REMEMBERED + limits.KEYS_PRUNE_STEP
 
 
 def remember_key(
-    tables: Tables, log: LogRecord, idempotency: Idempotency | None, position: int, mutations: int = 0
+    tables: Tables,
+    log: LogRecord,
+    idempotency: Idempotency | None,
+    position: int,
+    mutations: int = 0,
+    *,
+    kept_unix_ms: int | None = None,
 ) -> LogRecord:
-    """Store an idempotency key with its event, and return the updated log. The oldest keys are removed in batches."""
+    """Store an idempotency key with its event, and return the updated log. The oldest keys are removed in batches.
+
+    `kept_unix_ms` is the time of the event if the key is to be kept for a day.
+    """
     if idempotency is None:
         return log
-    tables.remember(
-        log.number, log.next_key, idempotency.key, RememberedKey(idempotency.fingerprint, position, mutations)
-    )
+    what = RememberedKey(idempotency.fingerprint, position, mutations)
+    tables.remember(log.number, log.next_key, idempotency.key, what)
+    if kept_unix_ms is not None:
+        name = _kept_name(kept_unix_ms // limits.KEYS_KEPT_MS, idempotency.key)
+        tables.remember(log.number, log.next_key, name, what)
     first, following = log.first_key, log.next_key + 1
     if must_forget_keys(log):
         first = following - limits.KEYS_REMEMBERED
         tables.forget_keys(log.number, first)
+        yesterday = _kept_name(log.time_unix_ms // limits.KEYS_KEPT_MS - 1, "")
+        tables.forget_kept_keys(log.number, yesterday, 2 * limits.KEYS_PRUNE_STEP)  # They go faster than they come.
     return log._replace(first_key=first, next_key=following)
 
 
@@ -198,6 +225,10 @@ def new_log(tables: Tables, target: Target, idempotency: Idempotency | None, tim
 
 def key_reused(key: str) -> Invalid:
     return Invalid(f"key {key!r} was already used for another request", reason=Reason.KEY_REUSED, metadata={"key": key})
+
+
+def _kept_name(day: int, key: str) -> str:
+    return f"{KEPT}{day:08d}{key}"
 
 
 def _erased_key_name(target: Target, key: str) -> str:

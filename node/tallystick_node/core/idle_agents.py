@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.names import MANAGED_PREFIXES
 from tallystick._model.owned_names import pause_request
 from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
+from tallystick_node.core.runs import ONCE_PREFIX
 from tallystick_node.core.types import MAIN, Target
 
 if TYPE_CHECKING:
@@ -36,7 +38,7 @@ _UNMARKED_LAYOUTS: Final = (
 """The name and the keys of each kind of agent that integrations wrote up to 0.3.0, which marked no prefix."""
 
 
-def why_kept(tables: Tables, target: Target, before_unix_ms: int) -> str:
+def why_kept(tables: Tables, target: Target, before_unix_ms: int, *, spares_once_steps: bool = True) -> str:
     """Return what an agent has that keeps it, such as "a lease"; "" if it has been idle since before a time.
 
     Replicas apply this, so a change of the rules needs a new peer version.
@@ -54,8 +56,16 @@ def why_kept(tables: Tables, target: Target, before_unix_ms: int) -> str:
         "an open question": len(questions) == _QUESTIONS_READ or any(log.seq < ANSWERED_SEQ for log in questions),
         "recent use": any(log.time_unix_ms >= before_unix_ms for log in questions),
         "a pin or a team checkpoint": tables.agent_deletions.is_pinned(target),
+        "a step with once_per": spares_once_steps and _has_once_steps(tables, target),
     }
     return next((reason for reason, applies in reasons.items() if applies), "") or _why_managed(tables, target)
+
+
+def _has_once_steps(tables: Tables, target: Target) -> bool:
+    if (log := tables.log(target)) is None:
+        return False
+    with closing(tables.steps.own_attempts(log.number, ONCE_PREFIX)) as attempts:
+        return next(attempts, None) is not None
 
 
 def _why_managed(tables: Tables, target: Target) -> str:

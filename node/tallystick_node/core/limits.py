@@ -85,6 +85,9 @@ PATHS_IN_MEMORY: Final = 4096
 KEYS_REMEMBERED: Final = 1024
 """Idempotency keys that are remembered for each log: at least the newest ones up to this number. Fixed."""
 
+KEYS_KEPT_MS: Final = 86_400_000
+"""A key that a caller has chosen for an append or a transaction is also remembered for at least this long. Fixed."""
+
 KEYS_PRUNE_STEP: Final = 256
 """Number of old idempotency keys that are removed at a time. Fixed."""
 

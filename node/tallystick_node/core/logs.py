@@ -46,6 +46,7 @@ class Append:
         head: hash of the log's last mutation when the new state was validated; None if it was not.
         checkpoint: a checkpoint of this log to take after the mutations; both or none. It has no key and no conditions.
         expected_hash: refuse the append unless the hash of the log's last mutation begins with this.
+        keeps_key: the caller has chosen the idempotency key, so the log keeps it for a day.
     """
 
     time_unix_ms: int
@@ -60,6 +61,7 @@ class Append:
     checkpoint: Checkpoint | None = None
     expected_hash: bytes = b""
     for_run: str = ""
+    keeps_key: bool = False
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -216,7 +218,7 @@ def append(tables: Tables, command: Append) -> Applied:
     writer = checks.find_writer(tables, command.target.namespace, command.for_run) if command.for_run else None
     log = log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
     known: tuple[MutationEvent | CheckpointEvent, RememberedKey] | None
-    known = find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)
+    known = find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent, is_kept=command.keeps_key)
     if known is not None:
         return Applied(_replay_append(command, *known))
     schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
@@ -248,7 +250,8 @@ def append(tables: Tables, command: Append) -> Applied:
     events = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, command.mutations)
     last = events[-1]
     keyed = last.position if command.checkpoint is None else last.position + 1
-    log = remember_key(tables, log, command.idempotency, keyed, len(events))
+    kept_unix_ms = last.time_unix_ms if command.keeps_key else None
+    log = remember_key(tables, log, command.idempotency, keyed, len(events), kept_unix_ms=kept_unix_ms)
     tables.add_mutations(log.number, events)
     record_observations(tables, log, command.mutations, events)
     record_merges(tables, log, command.mutations, events)
@@ -440,6 +443,7 @@ def _is_plain(log: LogRecord, command: Append, new_versions: Sequence[object]) -
         and mutation.merged is None
         and mutation.takes_back is None
         and command.checkpoint is None
+        and not command.keeps_key
         and not must_forget_keys(log)
     )
 

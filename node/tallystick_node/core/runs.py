@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from tallystick_node.core.steps import StepRecord
 
 PREFIX: Final = "run::"
+ONCE_PREFIX: Final = "once::"
+"""Begins the names of the steps with `once_per`, which stay as long as their agent."""
 
 _NAME: Final = re.compile(
     PREFIX + r"(?P<identity>[0-9a-f]{16}):(?P<number>[0-9]{8})(?:(?P<end>\.ended)|:[^:]+:[0-9a-f]{16}:[0-9]+)"

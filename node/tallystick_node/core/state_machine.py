@@ -110,10 +110,12 @@ def _command[CommandT: Unchecked](
 
 COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
     [
-        _command(logs.Append, logs.append),
+        _command(logs.Append, logs.append, keeps_key=Since.KEPT_KEYS),
         _command(logs.Checkpoint, logs.take_checkpoint),
         _command(logs.DeleteAgent, logs.delete_agent),
-        _command(agent_deletions.DeleteAgents, agent_deletions.delete_agents),
+        _command(
+            agent_deletions.DeleteAgents, agent_deletions.delete_agents, spares_once_steps=Since.SPARED_ONCE_STEPS
+        ),
         _command(checkpoint_deletions.DeleteCheckpoints, checkpoint_deletions.delete_checkpoints),
         _command(copies.CopyAgent, copies.copy_agent),
         _command(erasures.EraseAgent, erasures.erase_agent),
@@ -129,7 +131,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(branches.Fork, branches.fork),
         _command(branches.ForkTeam, branches.fork_team),
         _command(branches.DeleteBranch, branches.delete_branch),
-        _command(transactions.Transact, transactions.transact),
+        _command(transactions.Transact, transactions.transact, keeps_key=Since.KEPT_KEYS),
         _command(teams.TakeTeamCheckpoint, teams.take_team_checkpoint),
         _command(teams.DeleteTeamCheckpoint, teams.delete_team_checkpoint),
         _command(contexts.CreateContext, contexts.create_context),
@@ -146,7 +148,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(retention.CompactLog, retention.compact_log, keeps_begins=Since.KEPT_BEGINS),
         _command(retention.PinCheckpoint, retention.pin_checkpoint),
         _command(schemas.RegisterSchema, schemas.register_schema),
-        _command(runs.StartRun, runs.start),
+        _command(runs.StartRun, runs.start, shows_failure=Since.CHECKED_STARTS, options=Since.CHECKED_STARTS),
         _command(runs.ClaimRuns, runs.claim, lacks_journal=Since.JOURNALED_RUNS, keeps_writes=Since.STATE_FORMAT_7),
         _command(runs.SuspendRun, runs.suspend),
         _command(runs.EndRun, runs.end),
@@ -387,7 +389,11 @@ class Tables(Protocol):
         ...
 
     def forget_keys(self, log_number: int, below: int) -> None:
-        """Remove the idempotency keys of a log whose numbers are below `below`."""
+        """Remove the idempotency keys of a log whose numbers are below `below`, except for the kept ones."""
+        ...
+
+    def forget_kept_keys(self, log_number: int, before: str, limit: int) -> None:
+        """Remove the first kept keys of a log whose names sort before this one. They begin with `KEPT`."""
         ...
 
     def remembered(self, log_number: int, key: str) -> RememberedKey | None:

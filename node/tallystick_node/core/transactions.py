@@ -30,7 +30,7 @@ from tallystick_node.core import checks, leases, limits, payloads, run_writes, s
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.hashing import NO_HASH, hash_parts
-from tallystick_node.core.idempotency import check_erased_key, key_reused, remember_key
+from tallystick_node.core.idempotency import check_erased_key, key_reused, recall_key, remember_key
 from tallystick_node.core.logs import (
     AppendResult,
     MutationEvent,
@@ -60,7 +60,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Transact:
-    """Append to several logs of one namespace, all or none. `schemas` and `for_run` are as in `Append`.
+    """Append to several logs of one namespace, all or none. `schemas`, `for_run` and `keeps_key` are as in `Append`.
 
     Attributes:
         fingerprint: like that of `idempotency`, but over the parts in the order of their logs' names. Empty in commands
@@ -76,6 +76,7 @@ class Transact:
     fingerprint: bytes = b""
     version: int = 0
     for_run: str = ""
+    keeps_key: bool = False
 
     def check(self) -> None:
         checks.check_actor(self.actor)
@@ -207,7 +208,7 @@ def find_first_attempt(tables: Tables, command: Transact) -> FirstAttempt | None
         log = tables.log(part.target) if part.mutations else None
         if log is None or not log.next_key:
             continue
-        own, shared = tables.remembered(log.number, key.key), tables.remembered(log.number, shared_name)
+        own, shared = (recall_key(tables, log, name, is_kept=command.keeps_key) for name in (key.key, shared_name))
         for known in (own, shared):
             if known is None:
                 continue
@@ -329,7 +330,8 @@ def _write(
     part = command.parts[at]
     log = log or LogRecord(number=tables.last_log + 1, target=part.target)
     events = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, part.mutations)
-    log = remember_key(tables, log, key, events[-1].position, len(events))
+    kept_unix_ms = events[-1].time_unix_ms if command.keeps_key else None
+    log = remember_key(tables, log, key, events[-1].position, len(events), kept_unix_ms=kept_unix_ms)
     tables.add_mutations(log.number, events)
     record_observations(tables, log, part.mutations, events)
     record_merges(tables, log, part.mutations, events)

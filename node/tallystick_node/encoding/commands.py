@@ -277,6 +277,8 @@ def _add_attempt(message: log_pb2.Command, command: Append, known: Idempotency |
     _encode_validation(body, command)
     if command.for_run:
         body.for_run = command.for_run
+    if command.keeps_key:
+        body.keeps_key = True
     if command.checkpoint is not None:  # a retry may append first, and take the checkpoint by a command of its own
         body.checkpoint.CopyFrom(checked_message(command.checkpoint).checkpoint)
 
@@ -304,6 +306,7 @@ def _decode_append(time_unix_ms: int, message: log_pb2.Append) -> Append:
         _decode_checkpoint(message.checkpoint, time_unix_ms=time_unix_ms) if message.HasField("checkpoint") else None,
         message.expected_hash,
         message.for_run,
+        message.keeps_key,
     )
 
 

@@ -79,6 +79,7 @@ def _in_order(command: DeleteAgents) -> DeleteAgents:
         agents=tuple(sorted([each._replace(epoch=0) for each in command.agents], key=lambda each: each.agent)),
         prefixes=tuple(sorted(command.prefixes)),
         for_run="",
+        spares_once_steps=False,  # A retry may come after the upgrade of the cluster.
         transaction=Transact(0, _by_name(_as_asked(transaction.parts))) if transaction is not None else None,
     )
 

@@ -36,7 +36,7 @@ from tallystick_node.storage.pages import NameRange
 from tallystick_node.storage.state.activities import LONG_LOG, EndedLease
 from tallystick_node.storage.state.queries import Head, StateQueries
 
-_STEPS_OF_RUNS: Final = (runs.PREFIX, "once::")
+_STEPS_OF_RUNS: Final = (runs.PREFIX, runs.ONCE_PREFIX)
 
 _BY_STATUS: Final = {
     str(StepStatus.BEGUN.value): StopReason.UNKNOWN_OUTCOME,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick import ops, workflow
+from tallystick import ops, step, workflow
 from tallystick._model.owned_names import pause_request
 from tallystick.integrations._connection import Connection
 from tallystick_node.api import teams
@@ -64,6 +64,29 @@ async def test_only_agents_that_nothing_needs_are_deleted(cluster, client, says,
     assert said.startswith("deleted 5 agents\n")
     assert "kept 1 agent because of a lease" in said
     assert await names_in(client) == needed
+
+
+@step(name="refund_of_an_idle_agent", once_per="order")
+async def refund(order, *, effect_key):
+    return effect_key
+
+
+@workflow
+async def complain(_agent):
+    return await refund(7)
+
+
+@simulated(runs_kept_s=1, run_output_kept_s=1)
+async def test_neither_idleness_nor_retention_removes_a_step_with_once_per(cluster, client, says, monkeypatch):
+    key = await client.agent("c/7").run(complain)
+    await cluster.sleep(120)
+    await client.agent("c/7").compact()
+    await cluster.sleep(21)
+    said = records(await says(cluster, *DELETE, "--yes", "--json"))
+    assert said == [{"deleted": 0, "kept": {"a step with once_per": 1}}]
+    monkeypatch.setattr("tallystick_node.storage.state.queries.why_kept", lambda *_: "")  # The command checks again.
+    assert records(await says(cluster, *DELETE, "--yes", "--json"))[0]["deleted"] == 0
+    assert await client.agent("c/7").run(complain) == key
 
 
 @simulated(nodes=3)

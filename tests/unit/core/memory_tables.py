@@ -11,6 +11,7 @@ from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.causality import Observation, Place
 from tallystick_node.core.contexts import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
 from tallystick_node.core.editable_state import EditableState
+from tallystick_node.core.idempotency import KEPT
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
 from tallystick_node.core.merges import MergeRecord
@@ -404,8 +405,12 @@ class MemoryTables:
         self.keys.setdefault(log_number, {})[key] = (key_number, what)
 
     def forget_keys(self, log_number: int, below: int) -> None:
-        kept = {key: known for key, known in self.keys[log_number].items() if known[0] >= below}
+        kept = {key: known for key, known in self.keys[log_number].items() if known[0] >= below or key > KEPT}
         self.keys[log_number] = kept
+
+    def forget_kept_keys(self, log_number: int, before: str, limit: int) -> None:
+        for key in sorted(key for key in self.keys[log_number] if KEPT < key < before)[:limit]:
+            del self.keys[log_number][key]
 
     def remembered(self, log_number: int, key: str) -> RememberedKey | None:
         known = self.keys.get(log_number, {}).get(key)

@@ -85,7 +85,7 @@ COMPLETED = completed_mutation("s", 2, b"1", "why", READ, operations=[operation(
 TAKEN = completed_mutation("s", 1, b"[1]", "")
 
 SAMPLES = [
-    Append(7, LOG, MUTATIONS, KEY, 2, 3, "me", 4, HASH, CHECKPOINT, HASH[:8], "token"),
+    Append(7, LOG, MUTATIONS, KEY, 2, 3, "me", 4, HASH, CHECKPOINT, HASH[:8], "token", keeps_key=True),
     replace(CHECKPOINT, expected_hash=HASH[:8]),
     DeleteAgent(7, LOG, KEY, 2, "me", 3),
     DeleteAgents(
@@ -100,6 +100,7 @@ SAMPLES = [
         "w",
         "t",
         idle_before_unix_ms=5,
+        spares_once_steps=True,
     ),
     DeleteCheckpoints(7, LOG, ("c2", "c1"), True, KEY, 2, 3, "me"),
     CopyAgent(7, LOG, "copy", KEY, 2, "me", counts_as_use=True),
@@ -116,7 +117,7 @@ SAMPLES = [
     Fork(7, LOG, "c", 2, KEY, "me"),
     ForkTeam(7, "n", "team/", "c", 2, "b", KEY, "me", True),
     DeleteBranch(7, LOG, KEY, 2, 3, "me"),
-    replace(TRANSACTION, for_run="token"),
+    replace(TRANSACTION, keeps_key=True, for_run="token"),
     TakeTeamCheckpoint(7, "n", "cut", b"f" * 16, (LOG,), "team/", "b", (ContextCursor("c", b"x"),), b"{}", "me"),
     DeleteTeamCheckpoint(7, "n", "cut", 2, "me"),
     CreateContext(7, "n", "c", GUID, b"{}", b"seed", "me"),
@@ -151,6 +152,9 @@ SAMPLES = [
         True,
         "token",
         budget=b'{"d":1}',
+        shows_failure=True,
+        failed_epoch=5,
+        options=6,
     ),
     runs.ClaimRuns(
         7,

@@ -497,6 +497,7 @@ class Append(_message.Message):
     HEAD_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     EXPECTED_HASH_FIELD_NUMBER: _builtins.int
+    KEEPS_KEY_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     expected_seq: _builtins.int
     epoch: _builtins.int
@@ -507,6 +508,8 @@ class Append(_message.Message):
     """hash of the log's head when the state was validated"""
     expected_hash: _builtins.bytes
     """as in tallystick.v1.AppendRequest"""
+    keeps_key: _builtins.bool
+    """as in tallystick.v1.AppendRequest. Needs version 9"""
     for_run: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
@@ -533,11 +536,12 @@ class Append(_message.Message):
         head: _builtins.bytes | None = ...,
         checkpoint: Global___Checkpoint | None = ...,
         expected_hash: _builtins.bytes = ...,
+        keeps_key: _builtins.bool = ...,
         for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "checkpoint", b"checkpoint", "expected_seq", b"expected_seq", "head", b"head", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "for_run", b"for_run", "head", b"head", "idempotency", b"idempotency", "mutations", b"mutations", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "_head", b"_head", "actor", b"actor", "checkpoint", b"checkpoint", "epoch", b"epoch", "expected_hash", b"expected_hash", "expected_seq", b"expected_seq", "for_run", b"for_run", "head", b"head", "idempotency", b"idempotency", "keeps_key", b"keeps_key", "mutations", b"mutations", "schemas", b"schemas", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
@@ -1358,12 +1362,15 @@ class Transact(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     SCHEMAS_FIELD_NUMBER: _builtins.int
+    KEEPS_KEY_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     actor: _builtins.str
     namespace: _builtins.str
     schemas: _builtins.int
+    """as in Append"""
+    keeps_key: _builtins.bool
     """as in Append"""
     fingerprint: _builtins.bytes
     """16-byte hash of the request with its parts sorted by name, to recognize a retry with reordered parts. Older nodes
@@ -1389,13 +1396,14 @@ class Transact(_message.Message):
         namespace: _builtins.str = ...,
         parts: _abc.Iterable[Global___TransactedPart] | None = ...,
         schemas: _builtins.int = ...,
+        keeps_key: _builtins.bool = ...,
         fingerprint: _builtins.bytes = ...,
         version: _builtins.int = ...,
         for_run: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "fingerprint", b"fingerprint", "for_run", b"for_run", "idempotency", b"idempotency", "namespace", b"namespace", "parts", b"parts", "schemas", b"schemas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "fingerprint", b"fingerprint", "for_run", b"for_run", "idempotency", b"idempotency", "keeps_key", b"keeps_key", "namespace", b"namespace", "parts", b"parts", "schemas", b"schemas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1848,6 +1856,7 @@ class DeleteAgents(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     IDLE_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SPARES_ONCE_STEPS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     actor: _builtins.str
     is_batch: _builtins.bool
@@ -1858,6 +1867,8 @@ class DeleteAgents(_message.Message):
     """as in Append"""
     idle_before_unix_ms: _builtins.int
     """skip the named agents that are not idle since then. Needs version 8"""
+    spares_once_steps: _builtins.bool
+    """an agent that has a step with `once_per` is not idle. Needs version 9"""
     @_builtins.property
     def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedAgent]: ...
     @_builtins.property
@@ -1883,10 +1894,11 @@ class DeleteAgents(_message.Message):
         after: _builtins.str = ...,
         for_run: _builtins.str = ...,
         idle_before_unix_ms: _builtins.int = ...,
+        spares_once_steps: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agents", b"agents", "for_run", b"for_run", "idempotency", b"idempotency", "idle_before_unix_ms", b"idle_before_unix_ms", "is_batch", b"is_batch", "namespace", b"namespace", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agents", b"agents", "for_run", b"for_run", "idempotency", b"idempotency", "idle_before_unix_ms", b"idle_before_unix_ms", "is_batch", b"is_batch", "namespace", b"namespace", "prefixes", b"prefixes", "spares_once_steps", b"spares_once_steps", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2105,6 +2117,9 @@ class StartRun(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     HAS_MARKS_FIELD_NUMBER: _builtins.int
     RESERVES_FIELD_NUMBER: _builtins.int
+    SHOWS_FAILURE_FIELD_NUMBER: _builtins.int
+    FAILED_EPOCH_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -2120,6 +2135,10 @@ class StartRun(_message.Message):
     fingerprint: _builtins.bytes
     has_marks: _builtins.bool
     reserves: _builtins.bool
+    shows_failure: _builtins.bool
+    """The next three are as in tallystick.v1.StartRunRequest, and need version 9."""
+    failed_epoch: _builtins.int
+    options: _builtins.int
     for_run: _builtins.str
     budget: _builtins.bytes
     @_builtins.property
@@ -2141,12 +2160,15 @@ class StartRun(_message.Message):
         fingerprint: _builtins.bytes = ...,
         has_marks: _builtins.bool = ...,
         reserves: _builtins.bool = ...,
+        shows_failure: _builtins.bool = ...,
+        failed_epoch: _builtins.int = ...,
+        options: _builtins.int = ...,
         for_run: _builtins.str = ...,
         budget: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "fingerprint", b"fingerprint", "for_run", b"for_run", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "reserves", b"reserves", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "failed_epoch", b"failed_epoch", "fingerprint", b"fingerprint", "for_run", b"for_run", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "options", b"options", "parent", b"parent", "reserves", b"reserves", "shows_failure", b"shows_failure", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -191,6 +191,8 @@ class Mark(enum.IntEnum):
     """The seq of the oldest state from before its start that it has read."""
     GAVE_UP = 29
     """Its number of retries when it last ended with `GiveUp`."""
+    OPTIONS = 45
+    """The digest of the options with which it was started."""
     MET = 40
     """One for each condition that was met: its text, with the time in the place of its last field."""
     UPLOADED_AT = 23

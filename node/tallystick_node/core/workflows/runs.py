@@ -17,6 +17,7 @@ import orjson
 
 from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
+from tallystick._model.run_errors import other_options
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits, run_writes
 from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
@@ -89,6 +90,9 @@ class StartRun:
         has_marks: the run may get marks, and the token of a child follows from that of its parent.
         reserves: the caller executes the run itself, so workers leave it alone for some time whenever it is ready.
         budget: as in `Budget.text`. If it is empty, the run gets the budget of the first claim that has one.
+        shows_failure: `continues` returns a failed run as it is, unless `failed_epoch` is its epoch and nobody has
+            written to the agent since. So the caller can first look at its error.
+        options: a digest of the options as the caller gave them, or 0. It must be the same for a known id.
     """
 
     time_unix_ms: int
@@ -108,6 +112,9 @@ class StartRun:
     reserves: bool = False
     for_run: str = ""
     budget: bytes = b""
+    shows_failure: bool = False
+    failed_epoch: int = 0
+    options: int = 0
 
     def check(self) -> None:
         budgets.check(self.budget)
@@ -321,11 +328,13 @@ class RunsResult(NamedTuple):
     """The runs that a command was about, as they are after it.
 
     `has_later_writes`: the agent's log has grown since the run that is retried had failed.
+    `is_left_failed`: a start with `shows_failure` has found this failed run, and has changed nothing.
     """
 
     runs: tuple[RunRecord, ...] = ()
     replayed: bool = False
     has_later_writes: bool = False
+    is_left_failed: bool = False
 
 
 def fingerprint_of(workflow: str, arguments: bytes) -> bytes:
@@ -343,6 +352,8 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
                 reason=Reason.KEY_REUSED,
                 metadata={"run": command.id},
             )
+        if command.options and any(each != command.options for each in rows.mark(known.number, Mark.OPTIONS)):
+            raise other_options(target.agent, command.id)
         budget = command.budget if command.reserves else b""  # Only `Agent.run` continues the run that it finds.
         return Applied(RunsResult((known,), replayed=True), budgets.change(tables, known, budget, now))
     writer = checks.find_writer(tables, target.namespace, command.for_run)
@@ -395,6 +406,8 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     budgets.grant(rows, run, command.budget)
     if command.has_marks and command.at_unix_ms:
         rows.save_mark(run, Mark.AT, [command.at_unix_ms])
+    if command.options:
+        rows.save_mark(run, Mark.OPTIONS, [command.options])
     if command.reserves:
         rows.save_mark(run, Mark.RESERVED, [0])
     if not is_next:
@@ -691,6 +704,9 @@ def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied 
     if like.continued_by == command.id:  # It may have ended since the first attempt, and must not be executed again.
         return Applied(RunsResult((like,), replayed=True))
     if like.status is RunStatus.FAILED and like.retries not in rows.mark(like.number, Mark.GAVE_UP):
+        has_later_writes = (log := tables.log(like.target)) is not None and log.seq > like.last_seq
+        if command.shows_failure and (has_later_writes or command.failed_epoch != like.epoch):
+            return Applied(RunsResult((like,), has_later_writes=has_later_writes, is_left_failed=True))
         applied = retry(tables, RetryRun(command.time_unix_ms, like.target, like.id, like.retries))
     elif like.status.has_ended:
         return None

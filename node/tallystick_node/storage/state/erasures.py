@@ -19,6 +19,7 @@ from typing import Final
 
 from tallystick_node.core import limits
 from tallystick_node.core.erasures import EraseAgent
+from tallystick_node.core.idempotency import KEPT
 from tallystick_node.core.payloads import PayloadRecord
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
@@ -149,7 +150,7 @@ class SqlErasureTables:
 
     def keys_of(self, log: LogRecord) -> Sequence[str]:
         self._flush()
-        rows = self._sql.rows("SELECT * FROM keys WHERE log = ?", (log.number,))
+        rows = self._sql.rows("SELECT * FROM keys WHERE log = ? AND key < ?", (log.number, KEPT))
         for *columns, stored in rows:
             check_sum(self._sql.path, f"log {log.number}: a key", stored, *columns)
         return [row[1] for row in rows]

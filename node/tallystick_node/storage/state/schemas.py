@@ -18,6 +18,7 @@ from tallystick.errors import Refused
 from tallystick_node.core import checks, limits, schemas
 from tallystick_node.core.agent_deletions import DeleteAgents, deletion_receipt_name
 from tallystick_node.core.editable_state import EditableState
+from tallystick_node.core.idempotency import recall_key
 from tallystick_node.core.schemas import Compatibility, SchemaRecord, StateSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.transactions import Transact, find_first_attempt
@@ -290,7 +291,7 @@ class SchemaQueries:
     def remembers(self, target: Target, key: str) -> bool:
         """Return whether a log remembers this idempotency key."""
         log = self._tables.log(target)
-        return log is not None and log.next_key != 0 and self._tables.remembered(log.number, key) is not None
+        return log is not None and log.next_key != 0 and recall_key(self._tables, log, key, is_kept=True) is not None
 
     def is_retry(self, command: Transact | DeleteAgents) -> bool:
         """Return whether a transaction is a retry, or uses the key of another one."""

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.editable_state import EditableState
+from tallystick_node.core.idempotency import KEPT
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
 from tallystick_node.core.state_machine import AgentEvent, Event, PlainEvent
@@ -275,15 +276,21 @@ class SqlTables:
     def remember(self, log_number: int, key_number: int, key: str, what: RememberedKey) -> None:
         self._keys[log_number, key] = (key_number, what)
         self._logs_with_keys.add(log_number)
-        self._keys_in_use.add(log_number, key, is_first=key_number == 0)
+        if key < KEPT:  # The kept keys can be far too many for the cache.
+            self._keys_in_use.add(log_number, key, is_first=key_number == 0)
 
     def forget_keys(self, log_number: int, below: int) -> None:
         self.flush()
         self._keys_in_use.drop(log_number)
-        self._sql.execute("DELETE FROM keys WHERE log = ? AND number < ?", (log_number, below))
+        self._sql.execute("DELETE FROM keys WHERE log = ? AND key < ? AND number < ?", (log_number, KEPT, below))
+
+    def forget_kept_keys(self, log_number: int, before: str, limit: int) -> None:
+        self.flush()
+        first = "SELECT key FROM keys WHERE log = ?1 AND key > ?2 AND key < ?3 ORDER BY key LIMIT ?4"
+        self._sql.execute(f"DELETE FROM keys WHERE log = ?1 AND key IN ({first})", (log_number, KEPT, before, limit))  # noqa: S608
 
     def remembered(self, log_number: int, key: str) -> RememberedKey | None:
-        if not self._keys_in_use.may_have(log_number, key):
+        if key < KEPT and not self._keys_in_use.may_have(log_number, key):
             return None
         gathered = self._keys.get((log_number, key))
         if gathered is not None:
@@ -352,7 +359,7 @@ class SqlTables:
         return stored.head_position if stored is not None and stored.record.hash == log.hash else 0
 
     def _keys_of(self, log_number: int, limit: int | None) -> list[str]:
-        rows = self._sql.rows("SELECT key FROM keys WHERE log = ? LIMIT ?", (log_number, limit or -1))
+        rows = self._sql.rows("SELECT key FROM keys WHERE log = ? AND key < ? LIMIT ?", (log_number, KEPT, limit or -1))
         buffered = self._keys if log_number in self._logs_with_keys else ()
         return [row[0] for row in rows] + [key for log, key in buffered if log == log_number]
 

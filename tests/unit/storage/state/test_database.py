@@ -7,6 +7,7 @@ import sqlite3
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -174,6 +175,16 @@ def test_the_hash_chain_holds_over_the_stored_rows(database: Database) -> None:
         head = seq.to_bytes(8, "big") + time_unix_ms.to_bytes(8, "big") + len(actor).to_bytes(4, "big")
         chained = hashlib.sha256(chained + head + actor.encode() + raw).digest()
         assert chained == stored
+
+
+def test_kept_keys_are_removed_after_their_time(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "KEYS_REMEMBERED", 2)
+    monkeypatch.setattr(limits, "KEYS_PRUNE_STEP", 1)
+    for day in range(1, 6):
+        writes = [append([set_op("/n", "1")], key=f"k{day}/{number}") for number in range(5)]
+        apply_many(database, [replace(each, time_unix_ms=day * limits.KEYS_KEPT_MS, keeps_key=True) for each in writes])
+    with closing(sqlite3.connect(database.path)) as connection:
+        assert connection.execute("SELECT count(*) FROM keys").fetchone() == (2 + 2 * 5,)
 
 
 @pytest.mark.slow
