@@ -10,8 +10,6 @@ import tallystick
 from tallystick import Conflict, Invalid, NotFound, Reason
 from tests.simulated.workflows.harness import has_status, simulated
 
-pytestmark = pytest.mark.slow(keep=1)
-
 
 async def only_question(client):
     await asyncio.sleep(10)
@@ -26,6 +24,7 @@ async def pays_amount(agent, amount):
 
 @pytest.mark.parametrize("later_agent", ["a", "b"])
 @pytest.mark.parametrize("end", ["answered", "cancelled", "forced"])
+@pytest.mark.slow(keep=1)
 @simulated()
 async def test_an_id_without_a_tag_answers_only_its_first_question(cluster, client, end, later_agent):
     async with client.worker(pays_amount):
@@ -58,6 +57,7 @@ durable_instalments = tallystick.workflow(instalments, name="durable-instalments
 
 @pytest.mark.parametrize("function", [instalments, durable_instalments], ids=["plain", "workflow"])
 @pytest.mark.parametrize("shape", ["loop", "steps", "parallel"])
+@pytest.mark.slow(keep=1)
 @simulated()
 async def test_each_of_the_equal_questions_with_one_id_needs_an_answer(cluster, client, function, shape):
     for _ in range(2):
@@ -86,6 +86,7 @@ durable_timed_items = tallystick.workflow(timed_items, name="durable-timed-items
 
 @pytest.mark.parametrize("is_next_open", [False, True])
 @pytest.mark.parametrize(("wait", "own_id"), [("timeout", None), ("timeout", "pay"), ("race", None), ("plain", "pay")])
+@pytest.mark.slow(keep=1)
 @simulated()
 async def test_a_late_answer_does_not_count_for_the_next_item(cluster, client, wait, own_id, is_next_open):
     function = timed_items if wait == "plain" else durable_timed_items
@@ -110,6 +111,7 @@ durable_asks_for_day = tallystick.workflow(asks_for_day, name="durable-asks-for-
 
 
 @pytest.mark.parametrize("where", ["no run", "plain", "workflow"])
+@pytest.mark.slow(keep=1)
 @simulated()
 async def test_an_answer_that_only_the_type_refuses_leaves_the_question_open(cluster, client, where):
     agent, function = client.agent("a"), durable_asks_for_day if where == "workflow" else asks_for_day
