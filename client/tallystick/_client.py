@@ -625,7 +625,6 @@ class Client:
         prefix: str = "",
         ttl_s: float = DEFAULT_TTL_S,
         grace_s: float = GRACE_S,
-        strict: bool = False,
     ) -> Worker:
         """Execute the runs of these workflows for as long as an `async with` block lasts.
 
@@ -644,7 +643,6 @@ class Client:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
-            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
@@ -659,7 +657,6 @@ class Client:
             prefix=prefix,
             ttl_s=ttl_s,
             grace_s=grace_s,
-            strict=strict,
         )
 
     def runs(
@@ -695,7 +692,6 @@ class Client:
         *workflows: Workflow[Any],
         prefix: str = "",
         ignore: Collection[str] = (),
-        strict: bool = False,
         limit_s: float = CHECK_LIMIT_S,
         progress: Callable[[int, int], object] | None = None,
     ) -> list[RunCheck]:
@@ -713,7 +709,6 @@ class Client:
             workflows: The new code. A run whose workflow is not among them is reported as a problem.
             prefix: Check only the runs of agents whose names begin with this.
             ignore: The names of workflows whose runs are skipped, for example because another program executes them.
-            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
             limit_s: How many seconds the code of a run may take between two of its calls.
             progress: Is called after each run with the number of checked runs and the number of all. It must not block.
 
@@ -729,7 +724,6 @@ class Client:
             None,
             prefix=prefix,
             ignore=ignore,
-            strict=strict,
             limit_s=limit_s,
             progress=progress,
         ).check_all()

@@ -99,6 +99,9 @@ class Reason(enum.StrEnum):
     FOREIGN_WRITER = "FOREIGN_WRITER"
     TYPE_CLASH = "TYPE_CLASH"
     INVALID_VALUE = "INVALID_VALUE"
+    VALUE_LOST = "VALUE_LOST"
+    CHANGE_LOST = "CHANGE_LOST"
+    AMBIGUOUS_CALL = "AMBIGUOUS_CALL"
     SCHEMA_VIOLATION = "SCHEMA_VIOLATION"
     SCHEMA_INCOMPATIBLE = "SCHEMA_INCOMPATIBLE"
     COMPACTED = "COMPACTED"
@@ -511,6 +514,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         "Use the existing type of this root, or choose another name for the new one.",
     ),
     Reason.INVALID_VALUE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
+    Reason.VALUE_LOST: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
+    Reason.CHANGE_LOST: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
+    Reason.AMBIGUOUS_CALL: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.SCHEMA_VIOLATION: ErrorRule(
         Invalid,
         StatusCode.INVALID_ARGUMENT,

@@ -568,7 +568,6 @@ class SyncClient:
         prefix: str = "",
         ttl_s: float = DEFAULT_TTL_S,
         grace_s: float = GRACE_S,
-        strict: bool = False,
     ) -> SyncWorker:
         """Execute the runs of these workflows for as long as an `with` block lasts.
 
@@ -587,7 +586,6 @@ class SyncClient:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
-            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
@@ -604,7 +602,6 @@ class SyncClient:
                 prefix=prefix,
                 ttl_s=ttl_s,
                 grace_s=grace_s,
-                strict=strict,
             ),
         )
 
@@ -645,7 +642,6 @@ class SyncClient:
         *workflows: Workflow[Any],
         prefix: str = "",
         ignore: Collection[str] = (),
-        strict: bool = False,
         limit_s: float = CHECK_LIMIT_S,
         progress: Callable[[int, int], object] | None = None,
     ) -> list[RunCheck]:
@@ -663,7 +659,6 @@ class SyncClient:
             workflows: The new code. A run whose workflow is not among them is reported as a problem.
             prefix: Check only the runs of agents whose names begin with this.
             ignore: The names of workflows whose runs are skipped, for example because another program executes them.
-            strict: Validate the arguments of all these workflows, even of those with `strict=False`.
             limit_s: How many seconds the code of a run may take between two of its calls.
             progress: Is called after each run with the number of checked runs and the number of all. It must not block.
 
@@ -679,7 +674,6 @@ class SyncClient:
             *workflows,
             prefix=prefix,
             ignore=ignore,
-            strict=strict,
             limit_s=limit_s,
             progress=progress,
         )

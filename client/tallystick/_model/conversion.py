@@ -2,8 +2,8 @@
 
 - The JSON of `to_json` identifies calls and runs, so it must stay the same in every version.
 - Equal values give the same JSON in every process: sets are sorted, since their order differs between processes.
-- Pydantic, if it is installed, converts what JSON does not have, such as models and times. Dataclasses, enums,
-  tuples, sets and keys that are not strings do not need it.
+- Pydantic, if it is installed, converts what JSON does not have, such as models and addresses. Dataclasses, enums
+  and Python's common types do not need it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,11 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from pathlib import PurePath
 from typing import Any, Final, cast
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import orjson
@@ -236,11 +240,29 @@ def _convert_other(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
     try:
         from pydantic_core import PydanticSerializationError, to_jsonable_python
     except ImportError:
-        raise _refused(value, "Pydantic, which converts more types, is not installed") from None
+        return _without_pydantic(value, depth, dump)
     try:
         return decode(encode(to_jsonable_python(value)))
     except PydanticSerializationError, UnicodeDecodeError:
         raise _refused(value) from None
+
+
+def _without_pydantic(value: object, depth: int, dump: _Dump) -> JSON:
+    """Return the JSON that Pydantic makes for one of Python's common types."""
+    if isinstance(value, deque):
+        return _convert(list(value), depth, dump)
+    if isinstance(value, Decimal | UUID | PurePath):
+        return str(value)
+    if isinstance(value, date | time):
+        return value.isoformat().replace("+00:00", "Z")
+    if not isinstance(value, timedelta):
+        raise _refused(value, "Pydantic, which converts more types, is not installed")
+    length = abs(value)
+    seconds = f"{length.seconds % 60}.{length.microseconds:06}".rstrip("0").rstrip(".")
+    days = zip(divmod(length.days, 365), "YD", strict=True)
+    clock = zip((*divmod(length.seconds // 60, 60), seconds), "HMS", strict=True)
+    long, short = ("".join(f"{count}{unit}" for count, unit in each if count not in (0, "0")) for each in (days, clock))
+    return f"{'-' * (value.days < 0)}P{long}{short and 'T'}{short}" if value else "PT0S"
 
 
 def _refused(value: object, why: str = "") -> Invalid:

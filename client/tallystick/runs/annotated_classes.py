@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from tallystick._model.conversion import stored_fields
+from tallystick._model.digests import digest_of
 from tallystick._util import signatures
 
 field_annotations: Callable[[type], dict[str, object]] = functools.lru_cache(maxsize=1000)(signatures.field_annotations)
@@ -35,6 +36,11 @@ def allowed_classes(wanted: object) -> list[type]:
     """Return the models, dataclasses and enums in an annotation and in their fields, with their subclasses."""
     kinds = _classes(_annotations_in(wanted, {}, is_deep=True))
     return with_subclasses(each for each in kinds if issubclass(each, Enum) or stored_fields(each) is not None)
+
+
+def annotation_digest(wanted: object) -> str:
+    """Return a digest of the names of the types in an annotation and in its fields. All processes get the same."""
+    return digest_of([kind.__name__ for kind in _classes(_annotations_in(wanted, {}, is_deep=True))])
 
 
 def unions_in(wanted: object) -> list[Union]:

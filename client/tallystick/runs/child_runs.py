@@ -59,7 +59,7 @@ class ChildCall:
         stored: Any = Shaped(kept["result"], kept["shape"]) if "shape" in kept else kept["result"]
         fill = partial(self._call.caller.scope.first_defaults, ["result", self._call.name], counts=False)
         stored = self._types.with_first_defaults(stored, fill)
-        result = self._types.convert("return", stored, self._parent.result_has_changed)
+        result = self._types.convert("return", stored)
         await self._at_parent(self._hold())
         return kept["run"], result
 

@@ -8,15 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from string.templatelib import Template
-from typing import Any, Final
+from typing import Any
 
 from tallystick._model.conversion import is_model, parts_of, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.outline import OUTLINED_VALUES, SCALARS
 from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.shapes import with_subclass_fields
-
-HIDDEN: Final = "a secret, an excluded field, a private attribute or a field of a subclass"
 
 
 def is_secret(value: object) -> bool:
@@ -34,10 +32,17 @@ def content_hash(values: Iterable[object]) -> int:
     return hash(tuple(str(each) for each in _parts(values) if isinstance(each, (*SCALARS, bytes))))
 
 
-def secrets_hash(values: Iterable[object]) -> int | None:
-    """Do the same for their secrets alone. Return None if they have none."""
-    secrets = [each for each in _parts(values) if is_secret(each)]
-    return content_hash(secrets) if secrets else None
+def has_unstored_part(values: Iterable[object]) -> bool:
+    """Return whether some values have a secret, or have set an excluded field or a private attribute."""
+    return any(is_secret(each) or (is_model(each) and _has_set_hidden(each)) for each in _parts(values))
+
+
+def _has_set_hidden(model: Any) -> bool:
+    private = model.__private_attributes__.items()
+    plain = ((getattr(model, name, None), declared) for name, declared in private)
+    return bool(model.model_fields_set.intersection(_excluded(model))) or any(
+        isinstance(value, (*SCALARS, bytes)) and value != declared.default for value, declared in plain
+    )
 
 
 def marks_with_subclass_fields(values: list[object]) -> str:
@@ -50,10 +55,7 @@ def marks_with_subclass_fields(values: list[object]) -> str:
 
 def loses_content(value: object) -> bool:
     """Return whether the JSON of a value lacks something that its constructor was given."""
-    return any(
-        is_secret(each) or (is_model(each) and each.model_fields_set.intersection(_excluded(each)))
-        for each in _parts([value])
-    ) or with_subclass_fields(value) != to_json(value)
+    return has_unstored_part([value]) or with_subclass_fields(value) != to_json(value)
 
 
 def _excluded(model: Any) -> list[str]:

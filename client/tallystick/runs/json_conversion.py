@@ -1,8 +1,8 @@
 """Convert stored arguments and results back to their annotated types. `_model/conversion.py` makes their JSON.
 
 - Pydantic, if it is installed, does most of it. The types of the standard library's containers don't need it.
-- What the JSON doesn't say comes from the value's shape (`shapes.py`). What still differs is logged.
-- A result that does not fit its annotation is returned as JSON: the step has happened, so it must not fail.
+- What the JSON doesn't say comes from the value's shape (`shapes.py`). A value that would still differ is refused.
+- A result is stored before it is refused: the step has happened, and a corrected annotation finds it.
 """
 
 from __future__ import annotations
@@ -11,10 +11,8 @@ import collections
 import dataclasses
 import enum
 import functools
-import logging
 import types
 import typing
-import warnings
 from collections import abc
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -30,12 +28,16 @@ from tallystick._model.json import JSON, PayloadRef, decode, dumps, encode
 from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.annotated_classes import allowed_classes, rivals_of_text
-from tallystick.runs.losses import SCALARS, Loss, first_loss, first_lost_key
+from tallystick.runs.annotated_classes import allowed_classes, annotation_digest, rivals_of_text
+from tallystick.runs.common_types import types_in, with_types
+from tallystick.runs.current import CURRENT
+from tallystick.runs.losses import SCALARS, UNLISTED_KEYS, Allowed, Loss, first_loss, lacks_keys
 from tallystick.runs.shapes import (
     Shapes,
     class_with_renamed_field,
+    cut_loss,
     has_factories,
+    has_ignored_keys,
     lost_objects,
     made_defaults,
     marked_like,
@@ -48,8 +50,6 @@ if TYPE_CHECKING:
 
 _JSON_TYPES: Final = (str, int, float, bool, None, type(None), dict, list, object, Any)
 """Annotations whose values JSON returns unchanged."""
-
-logger = logging.getLogger(__name__)
 
 _COLLECTIONS: Final[Mapping[object, type]] = {
     **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
@@ -65,7 +65,9 @@ _WRAPPERS: Final = (typing.Annotated, typing.Required, typing.NotRequired, typin
 _TRUTH: Final = {"yes": True, "y": True, "on": True, "1": True, "no": False, "n": False, "off": False, "0": False}
 """What people write for a `bool`, besides `true` and `false`."""
 
-_RENAMED: Final = "Its annotation no longer allows the stored class. That is harmless if you have only renamed it."
+_UNFIT: Final = "a value that doesn't fit its annotation. Annotate it with its exact type"
+_UNSTABLE: Final = "a field that its type makes up anew in each replay, as a validator may"
+_RESULT_IS_KEPT: Final = "The result is stored. Once its annotation has changed, a retry gets it without a new call."
 
 
 class Types:
@@ -80,7 +82,7 @@ class Types:
         self._adapters: dict[int, tuple[object, TypeAdapter[object] | None]] = {}
         self._from_json = _FromJson(self._other_class)
         self._from_input = _FromJson(self._other_class, _input_scalar)
-        self._warned: set[str] = set()
+        self._package = (getattr(function, "__module__", None) or "").partition(".")[0]
         self.shapes: Final = Shapes(self._as_type, self._from_json.convert)
 
     def is_json(self, name: str) -> bool:
@@ -96,16 +98,30 @@ class Types:
         return all(typing.get_origin(it) is typing.Literal or any(it is each for each in SCALARS) for it in members)
 
     def result_json(self, result: object) -> JSON:
-        """Return what is stored for a result of the function, and log once if it will not come back as it is."""
-        stored, is_exact = to_json(result), False
-        if not self.is_json("return"):
-            shape, is_exact = self.shapes.shape_as(self._annotation("return"), result, stored)
-            stored = with_shape(stored, shape)
-        if not is_exact:
-            self.log_loss("return", result, stored)
-            if isinstance(without_shape(stored), dict | list) and self._result_classes:
-                return self._with_made_defaults(stored)
-        return stored
+        """Return what is stored for a result. If it won't come back equal, its shape says so, and `convert` raises."""
+        stored, wanted = to_json(result), self._annotation("return")
+        shape, is_exact = ({}, False) if self.is_json("return") else self.shapes.shape_as(wanted, result, stored)
+        if is_exact:
+            return with_shape(stored, shape)
+        if loss := self.loss("return", result, with_shape(stored, shape), must_fit=True):
+            shape = self.shapes.shape_of(result) if self.is_json("return") else shape
+            if tree := types_in(result, enters_objects=True):
+                shape["types"] = tree
+            shape, loss = self.exact_shape("return", result, stored, shape)
+        if loss:
+            return with_shape(stored, shape | {"lost": [annotation_digest(wanted), self._described(loss)]})
+        if isinstance(stored, dict | list) and self._result_classes and "own" not in shape:
+            return self._with_made_defaults(with_shape(stored, shape | {"fits": True}))
+        return with_shape(stored, shape)
+
+    def exact_shape(self, name: str, value: object, stored: JSON, shape: Shape) -> tuple[Shape, Loss | None]:
+        """Return a shape and what is lost with it, or one that ignores the annotation if only that is in the way."""
+        if not (loss := self.loss(name, value, with_shape(stored, shape), must_fit=True)):
+            return shape, None
+        tree = types_in(value, enters_objects=False)
+        if first_loss(value, with_types(stored, tree), Allowed(self._package)):
+            return shape, loss
+        return {"own": True, "types": tree}, None
 
     def _with_made_defaults(self, stored: JSON) -> JSON:
         """A function may return a dict for a class, whose factories would make other defaults in each replay."""
@@ -119,7 +135,9 @@ class Types:
             with suppress(ValueError):  # A default need not be valid input.
                 if to_json(value) == to_json(self.validate("return", deepcopy(filled))):
                     return filled if defaults else stored
-            self._log_if_unstable("return", value, deepcopy(stored))
+            if to_json(value) != to_json(self.validate("return", deepcopy(stored))):
+                lost = [annotation_digest(self._annotation("return")), f"{_UNSTABLE}. Return an object of that type"]
+                return with_shape(without_shape(stored), getattr(stored, "shape", {}) | {"lost": lost})
         return stored
 
     def with_first_defaults(self, stored: JSON, fill: Callable[..., Any]) -> JSON:
@@ -141,18 +159,19 @@ class Types:
     def _result_has_factories(self) -> bool:
         return any(map(has_factories, self._result_classes))
 
-    def log_loss(self, name: str, value: object, stored: JSON, remedy: str = "", *, must_fit: bool = False) -> None:
-        """Log once if the value of the parameter `name`, or of "return", will not come back as it is."""
-        if name not in self._warned:
-            self._log(name, self.loss(name, value, stored, must_fit=must_fit), remedy)
+    def check(self, name: str, value: object, stored: JSON, remedy: str = "", *, must_fit: bool = False) -> None:
+        """Raise `Invalid` if the value of the parameter `name` will not come back as it is."""
+        if loss := self.loss(name, value, stored, must_fit=must_fit):
+            raise self._lost(name, self._described(loss, remedy))
 
     def stable(self, name: str, value: object, stored: JSON, fill: Callable[..., Any] | None) -> object:
-        """Return a value that was made from `stored` as each replay gets it, or log once that a replay gets another.
+        """Return a value that was made from `stored` as each replay gets it. Raise `Invalid` if they differ.
 
         `fill` is `Scope.first_defaults` for this value. Outside a run it is None.
         """
         if fill is None or self.is_json(name) or not isinstance(without_shape(stored), dict | list):
             return value
+        is_stable = True
         with suppress(ValueError, Invalid):
             filled, is_same = fill(value, stored)
             with suppress(ValueError):  # A default need not be valid input.
@@ -160,83 +179,53 @@ class Types:
                     value = marked_like(self.validate(name, filled), value)
                 if to_json(value) == to_json(self.validate(name, filled)):
                     return value
-            self._log_if_unstable(name, value, stored)
+            is_stable = to_json(value) == to_json(self.validate(name, stored))
+        if not is_stable:
+            raise self._lost(name, f"{_UNSTABLE}. Send that field, or fill it in a step")
         return value
 
-    def _log_if_unstable(self, name: str, value: object, stored: JSON) -> None:
-        if name not in self._warned and to_json(value) != to_json(self.validate(name, stored)):
-            self._warned.add(name)
-            logger.warning(
-                "%s gets another value in each replay, so the steps that take it are repeated. Its type makes up a "
-                "field that the run cannot keep, as a validator may. %s",
-                name if self._function is reader else f"{self._shown}: its {_place(name)}",
-                "Return an object of that type" if name == "return" else "Send that field, or fill it in a step",
-            )
+    def _described(self, loss: Loss, remedy: str = "") -> str:
+        install = "" if _has_pydantic() else ". Dataclasses need no extra; most other classes need tallystick[pydantic]"
+        return loss.described(remedy) + install
 
-    def log_gained_nulls(self, name: str, value: object, stored: JSON) -> None:
-        """Log once if a model inside of a value is stored with `null` for fields that it had left unset."""
-        if name in self._warned or not isinstance(stored, dict):
-            return
-        given = to_json(value, has_unset_nulls=False)
-        if isinstance(given, dict) and stored | given != stored:
-            self._warned.add(name)
-            logger.warning(
-                "%s: its %s has a model with unset fields, which the next step gets as fields that are set to None. "
-                'If that matters, store model_dump(mode="json", exclude_unset=True). Otherwise, pass None for them.',
-                self._shown,
-                _place(name),
-            )
+    def _lost(self, name: str, what: str) -> Invalid:
+        whose = name if self._function in (reader, sent_shape) else f"{self._shown}: its {_place(name)}"
+        advice = _RESULT_IS_KEPT if name == "return" else ""
+        advice = "`as_type` is its annotation." if self._function is reader else advice
+        return Invalid(f"{whose} has {what}", reason=Reason.VALUE_LOST, metadata={"field": name}, advice=advice)
 
-    def _log(self, name: str, loss: Loss | None, remedy: str = "") -> None:
-        if loss and name not in self._warned:
-            self._warned.add(name)
-            # This is no `warnings.warn`, which a filter can turn into an error of a step that has happened.
-            logger.warning("%s", self._advice(name, loss, remedy))
+    def convert(self, name: str, value: JSON | Shaped) -> object:
+        """Return the stored value of a step's parameter `name`, or of "return", as it is annotated.
 
-    def _advice(self, name: str, loss: Loss, remedy: str) -> str:
-        if self._function is reader:
-            return f"{name} has {loss.described('Pass its exact type as `as_type`.')}"
-        remedy = remedy or "Annotate it with its exact type, and import that type outside `if TYPE_CHECKING`."
-        install = "" if _has_pydantic() else " Dataclasses need no extra; most other classes need tallystick[pydantic]."
-        return f"{self._shown}: its {_place(name)} has {loss.described(remedy + install)}"
-
-    def convert(self, name: str, value: JSON | Shaped, on_change: Callable[[Invalid], None] | None = None) -> object:
-        """Return the value of the parameter `name`, or of "return", as it is annotated.
-
-        Args:
-            on_change: gets the problem if the value had fitted when it was stored, and its class has changed too much.
+        Raises:
+            Invalid: it would differ from the value that was stored.
         """
-        if not (isinstance(value, Shaped) and "fits" in value.shape):
-            on_change = None
+        plain, shape = (value.value, value.shape) if isinstance(value, Shaped) else (value, {})
         try:
             restored = self.validate(name, value)
-        except ValueError as error:
-            if on_change is None:
-                return self.unfit(name, value, error)
-        else:
-            if on_change and (problem := self.renamed_field(name, restored, value)):
-                on_change(problem)
-            return restored
-        on_change(self._changed_class(name, "no longer fits its annotation, so it can only come back as JSON"))
-        return without_shape(value)
+        except ValueError:
+            if "fits" in shape:
+                raise self._changed_class(name, "no longer fits its annotation") from None
+            if "has_classes" in shape:
+                raise held_if_old(self._lost(name, _UNFIT)) from None
+            return with_types(plain, shape.get("types", {}))  # It has never fitted, and was JSON from the start.
+        except Invalid as error:
+            raise held_if_old(error) from None
+        if "fits" in shape and (problem := self.renamed_field(name, restored, value)):
+            raise problem
+        return restored
 
     def renamed_field(self, name: str, restored: object, stored: JSON | Shaped) -> Invalid | None:
         """Return the error for a stored object that has come back with a default in place of one of its values."""
-        # `validate` has logged any key that is lost, so most values need no second look.
-        has_lost = name in self._warned and isinstance(stored, Shaped) and "has_classes" in stored.shape
-        if not (has_lost and (kind := class_with_renamed_field(restored, without_shape(stored)))):
+        plain, shape = (stored.value, stored.shape) if isinstance(stored, Shaped) else (stored, {})
+        has_lost = "has_classes" in shape and has_ignored_keys(restored, plain, shape)
+        if not (has_lost and (kind := class_with_renamed_field(restored, plain))):
             return None
         return Invalid(
             f"{self._shown}: its stored {_place(name)} has a key that is no field of {kind}, while another field gets "
             "its default. If you have renamed that field, let the class also accept its earlier name. Otherwise, keep "
             "the removed field while runs are open. Then retry the run"
         )
-
-    def unfit(self, name: str, value: JSON | Shaped, error: ValueError) -> object:
-        """Warn that a value does not fit its annotation, and return it as JSON."""
-        text = f"the {_place(name)} does not fit its annotation ({type(error).__name__}), and is returned as JSON"
-        warnings.warn(f"{self._shown}: {text}", RuntimeWarning, stacklevel=3)
-        return without_shape(value)
 
     def unfit_fields(self, name: str, error: ValueError) -> str:
         """Name the fields of a model that an error of Pydantic is about. The rest of it may quote the value."""
@@ -245,18 +234,22 @@ class Types:
         keys = [key for key in (field.alias or each for each, field in fields.items()) if (key,) in places]
         return f" (missing or wrong: {', '.join(keys)})" if keys else ""
 
-    def validate(self, name: str, value: JSON | Shaped, *, checks_json: bool = False) -> object:
-        """Do the same as `convert`, but raise `ValueError` if the value does not fit.
+    def validate(self, name: str, value: JSON | Shaped, *, is_sent: bool = False) -> object:
+        """Return a value as it is annotated. Raises `ValueError` if it doesn't fit, and `Invalid` if it loses a part.
 
         Args:
-            checks_json: also check annotations such as `int`, whose values need no conversion.
+            is_sent: it comes from other code, so even an annotation such as `int` is checked.
         """
         wanted = self._annotation(name)
         plain, shape = (value.value, value.shape) if isinstance(value, Shaped) else (value, {})
-        if self.is_json(name):
-            if "sent" in shape:
-                self._log(name, Loss(*shape["sent"]))
-            return self._from_json.convert(wanted, plain) if checks_json else plain
+        if "lost" in shape and shape["lost"][0] == annotation_digest(wanted):
+            raise self._lost(name, shape["lost"][1])
+        if self.is_json(name) or "own" in shape:
+            typed = with_types(plain, shape["types"]) if "types" in shape else plain
+            if is_sent and typed is not plain:
+                with suppress(ValueError):  # Otherwise the annotation asks for its JSON, as `str` does for a UUID.
+                    return self._from_json.convert(wanted, typed)
+            return self._from_json.convert(wanted, plain) if is_sent else typed
         try:
             restored = self.shapes.restore(wanted, plain, shape)
             if name == "state" and self._state_has_one_way_aliases:
@@ -265,17 +258,16 @@ class Types:
             if "fits" in shape and "rivals" in shape:  # As JSON, it would fail each `isinstance` without an error.
                 raise self._changed_class(name, "no longer fits the classes of its annotation") from None
             raise
-        if "has_classes" in shape and (loss := next(lost_objects(restored, shape), None)):
-            if mistaken := self.shapes.mistaken_class(wanted, restored, plain, shape):
-                problem = f"has a value of type {mistaken.given}, which the run would get as {mistaken.restored}"
-                raise self._changed_class(name, problem)
-            self._log(name, loss, _RENAMED if "fits" in shape else "")
-        elif name not in self._warned:
-            self._log(name, self.shapes.lost_keys(wanted, restored, plain, shape))
-            if name != "state":  # `StepState` warns when a step changes the class.
-                self._log(name, self.shapes.ambiguous_class(wanted, restored, plain, shape))
-                # An earlier execution may have kept these keys, with another annotation or on Python 3.11.
-                self._log(name, first_lost_key(plain, restored))
+        has_other_class = "has_classes" in shape and any(lost_objects(restored, shape))
+        if has_other_class and (mistaken := self.shapes.mistaken_class(wanted, restored, plain, shape)):
+            problem = f"has a value of type {mistaken.given}, which the run would get as {mistaken.restored}"
+            raise self._changed_class(name, problem)
+        if is_sent:
+            found = wanted, restored, plain, shape
+            if loss := self.shapes.mistaken_dict(*found) or self.shapes.ambiguous_class(*found):
+                raise self._lost(name, loss.described())
+            if lacks_keys(plain, restored):
+                raise self._lost(name, UNLISTED_KEYS)
         return restored
 
     @functools.cached_property
@@ -302,16 +294,16 @@ class Types:
         place of their text or the other way round, and with truth values in place of words such as "no".
         """
         with suppress(ValueError):
-            fitting = self.validate(name, value, checks_json=True)
+            fitting = self.validate(name, value, is_sent=True)
             if text is None or not isinstance(fitting, Decimal):  # A float has lost digits of the text.
                 return fitting
         if text is not None:
             with suppress(ValueError):
-                return self.validate(name, text, checks_json=True)
+                return self.validate(name, text, is_sent=True)
         wanted = self._annotation(name)
         if self.is_json(name) or self._adapter(wanted) is None:
             return self._from_input.convert(wanted, value)
-        return self.validate(name, _other_form(value))
+        return self.validate(name, _other_form(value), is_sent=True)
 
     def _as_type(self, wanted: object, value: JSON) -> object:
         adapter = self._adapter(wanted)
@@ -319,22 +311,29 @@ class Types:
 
     def loss(self, name: str, value: object, stored: JSON | Shaped, *, must_fit: bool = False) -> Loss | None:
         """Return the first part of a value that will not come back as it is, or None."""
-        plain = without_shape(stored)
-        is_plain = first_loss(value, plain) is None  # It is meant to get the type that its annotation asks for.
-        if is_plain and (self.is_json(name) or (type(value) in SCALARS and not self._rivals_of_text(name))):
+        plain, shape = (stored.value, stored.shape) if isinstance(stored, Shaped) else (stored, {})
+        if (type(value) in SCALARS and not self._rivals_of_text(name)) or self._arrives_as_json(name, value, plain):
             return None
         try:
-            copy = decode(encode(plain))
-            restored = self.validate(name, Shaped(copy, stored.shape) if isinstance(stored, Shaped) else copy)
-            return self._loss_of_json(name, value, restored) if is_plain else first_loss(value, restored)
-        except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the value is stored
-            return Loss(type(value).__qualname__, "", is_unreadable=True) if must_fit else None
+            restored = self.validate(name, with_shape(decode(encode(plain)), shape))
+        except Exception:  # noqa: BLE001 - validators may raise anything
+            return Loss(type(value).__qualname__, "", _UNFIT) if must_fit else None
+        allowed = Allowed(self._package, self._rivals_of_text(name), drops_objects=name == "state")
+        loss = first_loss(value, restored, allowed)
+        return loss and (cut_loss(restored, shape) or loss)
 
-    def _loss_of_json(self, name: str, value: object, restored: object) -> Loss | None:
-        loss = first_loss(value, restored) if (rivals := self._rivals_of_text(name)) else None
-        if loss and loss.given == "str" and loss.restored in rivals:
-            return loss._replace(is_text_in_union=True)
-        return first_lost_key(value, restored)
+    def _arrives_as_json(self, name: str, value: object, plain: JSON) -> bool:
+        """Return whether a value is JSON for an annotation that takes JSON, or a parameter asks for only its JSON."""
+        if not self.is_json(name):
+            return False
+        if first_loss(value, plain) is None:
+            return True
+        try:
+            if name not in ("return", "state"):
+                self._from_json.convert(self._annotation(name), cast("JSON", value))
+        except ValueError:
+            return True
+        return False
 
     def _annotation(self, name: str) -> object:
         if name not in self._annotations:
@@ -353,10 +352,29 @@ class Types:
         return value if adapter is None else _validate(adapter, value)
 
 
+def held_if_old(error: Invalid) -> BaseException:
+    """Return what the running code raises for an error. A run of an earlier release is held at a lost value."""
+    if error.reason is not Reason.VALUE_LOST or (scope := CURRENT.get()) is None:
+        return error
+    from tallystick.runs.refusals import refusal  # It loads most of the client.
+
+    return refusal(scope, error)
+
+
 def sent_shape(value: object) -> Shape:
-    """Return the shape of a value for a receiver whose annotation is unknown. That receiver logs what it loses."""
-    loss = first_loss(value, to_json(value))
-    return {**Types(sent_shape).shapes.shape_of(value), "sent": [loss.given, loss.restored]} if loss else {}
+    """Return the shape of a value for a receiver whose annotation is unknown. One without any refuses an object.
+
+    Raises:
+        Invalid: no annotation would restore the value.
+    """
+    if first_loss(value, plain := to_json(value)) is None:
+        return {}
+    types = Types(sent_shape)
+    shape = types.shapes.shape_of(value)
+    if loss := types.shapes.loss_in_objects(value, shape):
+        raise held_if_old(types._lost("what you send", loss.described()))  # noqa: SLF001
+    loss = first_loss(value, with_types(plain, shape.get("types", {})), Allowed())
+    return shape | {"lost": [annotation_digest(Any), loss.described()]} if loss else shape
 
 
 @functools.lru_cache(maxsize=200)
@@ -366,7 +384,10 @@ def reader(what: str, as_type: object) -> Callable[..., Any]:
 
     def read(stored: JSON, fill: Callable[..., Any] | None = None) -> object:
         try:
-            value = types.validate(what, stored, checks_json=True)
+            value = types.validate(what, stored, is_sent=True)
+            return types.stable(what, value, stored, fill)
+        except Invalid as error:
+            raise held_if_old(error) from None
         except ValueError as error:
             raise Invalid(
                 f"{what} does not fit the type in `as_type`{types.unfit_fields(what, error)}. Catch this error to "
@@ -374,7 +395,6 @@ def reader(what: str, as_type: object) -> Callable[..., Any]:
                 reason=Reason.SCHEMA_VIOLATION,
                 advice="",
             ) from None
-        return types.stable(what, value, stored, fill)
 
     return read
 

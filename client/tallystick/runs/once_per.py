@@ -7,18 +7,18 @@ from dataclasses import replace
 from typing import Final
 
 from tallystick._inspection.closures import has_other_closure
-from tallystick._model.conversion import stored_fields
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Invalid, Reason
-from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.first_arguments import ask_after_retry, has_other_arguments, make_with_first_arguments
-from tallystick.runs.hidden_fields import marks_with_subclass_fields, secrets_hash
+from tallystick.runs.hidden_fields import has_unstored_part, marks_with_subclass_fields
 from tallystick.runs.lasting import once_classes, origin_at
 from tallystick.runs.log import StoredStep, returning
 from tallystick.runs.lookalikes import ADD_FIELD, has_objects, other_class, replaced_marks
+from tallystick.runs.own_objects import is_same_object
+from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller, Scope, outside_runs
@@ -34,14 +34,16 @@ _OF_OTHER_RUN: Final = (
 
 
 _OTHER_CLASS: Final = (
-    "{} has got a call that was stored for a value with the same JSON, but with another class or other fields of a "
-    "subclass. That is right if you have only renamed the class. Otherwise this call hasn't been made, so name values "
-    "in once_per that distinguish the calls"
+    "has happened for a value with the same JSON, but with another class or other fields of a subclass. If both calls "
+    "are to happen, name values in once_per that distinguish them. If you have renamed the class, restore its name"
 )
 _OTHER_ARGUMENTS: Final = (
-    "step {} was skipped, because it has happened for the same once_per with other arguments. The code has got that "
-    "call's result, so check whether it reports something that hasn't happened. If both calls are to happen, add the "
-    "argument that differs to once_per. If you mean to skip it, ask the step's done() before you call it"
+    "has already happened for the same once_per, but with other arguments. If both calls are to happen, add the "
+    "argument that differs to once_per. If you mean to skip this one, ask the step's done() before you call it"
+)
+_HIDDEN: Final = (
+    "has a value in once_per with a secret, an excluded field or a private attribute. Those aren't stored, so values "
+    "that differ only in them would count as one. Name a plain id in once_per"
 )
 
 
@@ -50,21 +52,20 @@ class OnceSteps:
 
     def __init__(self, replay: Replay, asking: Asking) -> None:
         self._replay, self._asking = replay, asking
-        self._first_calls: dict[str, tuple[str, str, StepFunction, object]] = {}
-        self._first_secrets: dict[str, int] = {}
+        self._first_calls: dict[str, tuple[str, str, StepFunction]] = {}
+        self._receivers: dict[str, tuple[object, str, int]] = {}
+        """For each call of a method, its object, and the step and the attempt in which it was made."""
         self._adopted: set[str] = set()
 
     def describe(self, caller: Caller, call: StepCall) -> Call:
         """Return the call of a step that happens once, unless it would get the result of another.
 
         Raises:
-            Invalid: this execution has called it with other arguments, or with other captured values.
+            Invalid: this execution has called it with other arguments or captured values, or on another object.
         """
         name, step, digest = call.once_name(), call.step, call.free_digest
         classes = marks_with_subclass_fields(call.once_values)
-        first_digest, first_classes, first, first_owner = self._first_calls.setdefault(
-            name, (digest, classes, step, call.owner)
-        )
+        first_digest, first_classes, first = self._first_calls.setdefault(name, (digest, classes, step))
         if replaced_marks(first_classes, classes):
             raise Invalid(
                 f"step {name!r} happens once, but this run has already called it with a value that has the same JSON "
@@ -72,8 +73,8 @@ class OnceSteps:
                 "them as an argument, and add that to once_per",
                 metadata={"step": name},
             )
-        if has_objects(classes):
-            self._check_objects(caller, call, name)
+        if has_objects(classes) and has_unstored_part(call.once_values):
+            raise refusal(caller.scope, _ambiguous(step, _HIDDEN))
         if first_digest != digest:
             raise Invalid(
                 f"step {name!r} happens once, but this run has already called it with other arguments. "
@@ -88,34 +89,22 @@ class OnceSteps:
                 "has captured other values. Give each its own name, or make those values arguments in once_per",
                 metadata={"step": name},
             )
-        if first_owner is not call.owner and (
-            fields := pitfalls.differing(pitfalls.plain_fields(first_owner), pitfalls.plain_fields(call.owner))
-        ):
-            pitfalls.object_differs(f"the result of step {step.label}", fields)
+        if call.receiver is not None:
+            self._check_receiver(caller.scope, call, name)
         described = Call(caller, step.label, digest_of([name, caller.scope.inside]), name, once_per=step.once_per)
         described.once_step, described.classes = call, classes
         described.once_given = call.digest
         return described
 
-    def _check_objects(self, caller: Caller, call: StepCall, name: str) -> None:
-        """Warn about objects in `once_per`, and refuse two that are known to differ in a secret."""
-        label, values = call.step.label, call.once_values
-        if (secrets := secrets_hash(values)) is not None:
-            if self._first_secrets.setdefault(name, secrets) != secrets:
-                raise Invalid(
-                    f"step {name!r} happens once, but this run has already called it with a value that differs only in "
-                    "a secret, whose JSON has only asterisks. Name a plain id in once_per",
-                    metadata={"step": name},
-                )
-            caller.scope.run.warn(
-                f"a value in the once_per of step {label} has a secret, which doesn't count. Check that its other "
-                "fields identify it, since a later run skips the step for a value that differs only in the secret"
-            )
-        for kind in (type(each) for each in values if stored_fields(type(each))):
-            pitfalls.once_per_object(label, kind.__name__)
+    def _check_receiver(self, scope: Scope, call: StepCall, name: str) -> None:
+        first, inside, attempt = self._receivers.setdefault(name, (call.receiver, scope.inside, scope.attempt))
+        if inside == scope.inside and attempt != scope.attempt:  # Each attempt at a step may make its own object.
+            self._receivers[name] = call.receiver, inside, scope.attempt
+        elif not is_same_object(first, call.receiver):
+            raise refusal(scope, call.for_two_objects())
 
     async def check_result(self, call: Call, step_call: StepCall) -> None:
-        """Check a call that gets a stored result, which may be that of another run."""
+        """Raise `Invalid` if the stored result of a call is that of another run's call with other arguments."""
         scope, log, own = call.caller.scope, self._replay.log, self._replay.stored.lasting.get(call.name)
         is_own = own is not None and not own.may_be_foreign and own.origin.scope_id == scope.id
         if call.found is None or not (has_objects(call.classes) or (step_call.free_digest and not is_own)):
@@ -124,8 +113,9 @@ class OnceSteps:
             with outside_runs(), scope.order.looking():
                 if has_objects(call.classes):
                     await self.check_classes(scope, step_call.step, call.classes, call.found)
-                if not is_own and (await origin_at(log, call.found.ended_seq)).given not in ("", step_call.free_digest):
-                    scope.run.warn(_OTHER_ARGUMENTS.format(call.label))
+                given = "" if is_own else (await origin_at(log, call.found.ended_seq)).given
+        if given not in ("", step_call.free_digest):
+            await refuse(scope, _ambiguous(step_call.step, _OTHER_ARGUMENTS))
 
     async def check_classes(self, scope: Scope, step: StepFunction, own: str, found: StoredStep) -> None:
         """Raise `Invalid` if a step is known to have happened for a value that has only the same JSON."""
@@ -137,7 +127,7 @@ class OnceSteps:
                 metadata={"step": step.label},
             )
         if replaced_marks(stored, own):
-            scope.run.warn(_OTHER_CLASS.format(step.label))
+            await refuse(scope, _ambiguous(step, _OTHER_CLASS))
 
     async def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """Make a call that has no outcome yet, and store its result."""
@@ -182,3 +172,7 @@ class OnceSteps:
         if await self._asking.has_happened(call, unknown.metadata.get("attempt", ""), unknown.message):
             return await self._replay.log.step(name, returning(None), repeats=True)
         return await self._replay.attempt(call, step_call, invoke)
+
+
+def _ambiguous(step: StepFunction, why: str) -> Invalid:
+    return Invalid(f"step {step.label} {why}", reason=Reason.AMBIGUOUS_CALL, metadata={"step": step.label})

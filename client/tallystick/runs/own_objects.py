@@ -6,6 +6,7 @@ import site
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from types import SimpleNamespace
@@ -44,6 +45,16 @@ def attributes(value: object, *, with_private: bool) -> Iterator[tuple[str, obje
     for name in (*own, *slots, *private):
         if (with_private or not name.startswith("_")) and not isinstance(getattr(kind, name, None), cached_property):
             yield name, own[name] if name in own else getattr(value, name, None)
+
+
+def is_same_object(one: object, other: object) -> bool:
+    """Return whether two objects can stand for each other: they are equal, or have one class and equal attributes."""
+    if one is other or type(one) is not type(other) or isinstance(one, type):
+        return one is other
+    with suppress(Exception):  # An array has no truth value, and a proxy may refuse to be read.
+        own, others = (dict(attributes(each, with_private=True)) for each in (one, other))
+        return bool((own == others and (own or not is_of_library(one, ""))) or one == other)
+    return False
 
 
 def is_of_library(value: object, own_package: str) -> bool:

@@ -82,23 +82,6 @@ def check_effect_in_graph(label: str) -> None:
         )
 
 
-def step_changed(label: str, places: Iterable[str]) -> None:
-    """A step has changed its object or an argument."""
-    warn_once(
-        f"step {label} changed {', '.join(places)}. A continued run skips the step, so that change is lost. "
-        "Return the value instead, or keep it in the parameter `state`"
-    )
-
-
-def once_per_object(label: str, kind: str) -> None:
-    """A model or a dataclass is a value of `once_per`."""
-    warn_once(
-        f"step {label} happens once per {kind}, which is compared by its JSON. If you remove or rename a field of that "
-        "class, or change its type or default, the step happens again for values that it has already handled. Keep "
-        "those fields as they are, and name plain ids in the once_per of new steps"
-    )
-
-
 def continued_with_hidden_content(function: str) -> None:
     """A plain run is found by arguments whose JSON lacks some of their content."""
     warn_once(

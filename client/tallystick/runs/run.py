@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Final, cast
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._inspection.closures import has_other_closure
 from tallystick._inspection.tasks import Survey
@@ -39,7 +39,9 @@ from tallystick.runs.lanes import start_in_given_order
 from tallystick.runs.lookalikes import has_objects
 from tallystick.runs.once_per import OnceSteps
 from tallystick.runs.origin import argument_digests
+from tallystick.runs.own_objects import is_same_object
 from tallystick.runs.questions import CheckType
+from tallystick.runs.refusals import refusal
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
@@ -103,6 +105,8 @@ class Run:
         self.payer: Scope | None = None
         self._once = OnceSteps(replay, asking)
         self._counted_steps: set[tuple[Scope, str]] = set()
+        self._receivers: WeakKeyDictionary[Scope, dict[str, object]] = WeakKeyDictionary()
+        """The object of the first call of a method, by that call's digest. The limit on a run's calls bounds it."""
         self._running: dict[str, list[object]] = {}
         self._has_state = asyncio.Lock()
         if HAS_LIMITED_STEPS.is_set():
@@ -141,7 +145,7 @@ class Run:
             )
         finally:
             self.tasks_in_steps.remove(task)
-        return call.step.types.convert("return", result, self.result_has_changed)
+        return call.step.types.convert("return", result)
 
     async def call_async(self, scope: Scope, call: StepCall) -> object:
         """Run a step whose function is a coroutine function, and return its result.
@@ -157,7 +161,7 @@ class Run:
             self.warn(problem)  # A framework may catch the error, and tell only its model.
             raise RuntimeError(problem)
         result = await self._call(scope.caller(is_thread=False), call, StepCall.run_async)
-        return call.step.types.convert("return", result, self.result_has_changed)
+        return call.step.types.convert("return", result)
 
     async def _call(self, caller: Caller, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step, or return its result if it is known."""
@@ -254,6 +258,10 @@ class Run:
         """Return the call of a step without `once_per`, before the replay has identified it."""
         step, inside, identity = step_call.step, caller.scope.identity, step_call.identity
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
+        if (receiver := step_call.receiver) is not None:
+            first = self._receivers.setdefault(caller.scope, {}).setdefault(call.digest, receiver)
+            if not is_same_object(first, receiver):
+                raise refusal(caller.scope, step_call.for_two_objects())
         if step.takes_key and not CURRENT.is_narrowed:
             pitfalls.check_effect_in_graph(step.label)
         arguments = step_call.given
@@ -392,13 +400,6 @@ class Run:
         pitfalls.warn_once(warning)
         if self.workflow and not self.has_ended:
             self.loop.call_soon_threadsafe(self.replay.notes.warn, warning)
-
-    def result_has_changed(self, problem: Invalid) -> None:
-        """Stop a workflow, or else warn, since the code would quietly act on another value than it had before."""
-        if self.workflow:
-            raise problem
-        self.replay.class_problem = problem.message
-        self.warn(problem.message)
 
     def check_running(self) -> None:
         """Raise `RuntimeError` if the run has ended, as in a thread or task that it left behind."""

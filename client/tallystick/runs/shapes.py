@@ -14,9 +14,11 @@ fields, members of enums and time zones. It is a tree of dicts with these keys:
     set       those that were set, but that validation doesn't find under their alias
     as_is     the object is built without its validators or `__post_init__`, which would refuse or change the value
     changed   the object cannot be restored as it was
+    types     where it has Python's common types that no annotation restores; see `common_types.py`
     cut       its JSON has only the fields of the base class that the model around it declares
 
-The root has `has_classes` if the tree names any, and `sent` with the `Loss` of a receiver that takes plain JSON. It has
+The root has `has_classes` if the tree names any, and `own` if `types` alone restores the value while its annotation
+doesn't. `lost` has the digest of an annotation with which the value is refused, and the reason. The root has
 `fits` if the value got its classes back when it was stored, so that only a deploy can have taken one away.
 `rivals` lists the classes in its unions: none of them can be the new name of a stored class. `partial` marks a step's
 recorded argument whose JSON hides some of its content.
@@ -51,8 +53,9 @@ from tallystick.runs.annotated_classes import (
     unions_in,
     with_subclasses,
 )
+from tallystick.runs.common_types import in_zone, types_in, with_types
 from tallystick.runs.lookalikes import has_lookalikes
-from tallystick.runs.losses import SCALARS, Loss, first_loss
+from tallystick.runs.losses import SCALARS, Allowed, Loss, first_loss
 
 Convert = Callable[[Any, JSON], object]
 _Objects = list[tuple[Any, Shape]]
@@ -98,7 +101,8 @@ class Shapes:
         rivals = {kind.__name__ for each in unions for kind in each.classes}
         if 1 < len(rivals) <= _RIVALS:
             shape["rivals"] = sorted(rivals)
-        return shape, is_exact
+        # Only the caller compares private attributes.
+        return shape, is_exact and not any(is_model(each) and each.__private_attributes__ for each, _ in objects)
 
     def shape_of(self, value: object) -> Shape:
         """Return the shape of a value for any annotation. It is empty if the JSON says everything."""
@@ -116,10 +120,22 @@ class Shapes:
             for each, stored, inner in outermost:
                 for _, _, of_cut in _cut_objects(each, stored, inner):
                     of_cut["cut"] = True  # It would get defaults in place of its own fields.
+            for each, inner in changed():
+                inner |= _with_key("types", types_in(each, enters_objects=True))
             is_built = _has_as_is(shape)
             for each, inner in changed():  # Validation by the annotation restores the fields of a generic class.
                 inner["changed"] = is_built or not (_is_generic(each) and _has_only_fields(each))
-        return shape
+        return shape | _with_key("types", types_in(value, enters_objects=False))
+
+    def loss_in_objects(self, value: object, shape: Shape) -> Loss | None:
+        """Take the result of `shape_of`, and return what the value loses even with its exact annotation."""
+        for each, inner in _outermost(value, shape):
+            if not _is_generic(each) and (inner.get("changed") or not _has_only_fields(each)):
+                with suppress(ValueError):  # The class of its receiver may take it.
+                    restored = self.restore(type(each), to_json(each), inner | {"has_classes": True})
+                    if loss := cut_loss(restored, inner) or first_loss(each, restored, Allowed()):
+                        return loss
+        return None
 
     def restore(self, wanted: object, value: JSON, shape: Shape) -> object:
         """Return JSON as a type. Raises `ValueError` if it doesn't fit."""
@@ -202,22 +218,24 @@ class Shapes:
             kind = type(each)
             others = {it for union in unions if kind in union for it in union if it is not kind}
             if any(stored_fields(it) == stored_fields(kind) and self._takes(it, stored) for it in others):
-                return Loss("dict", kind.__name__, is_ambiguous=True)
+                text = (
+                    f"a dict that fits both {kind.__name__} and another class of its union. Give each class a "
+                    "`Literal` field that names its kind"
+                )
+                return Loss("dict", kind.__name__, text)
         return None
 
-    def lost_keys(self, wanted: object, restored: object, value: JSON, shape: Shape) -> Loss | None:
-        """Return an object that lacks stored keys: a deploy has removed a field, or a union took a dict for it."""
-        if not (has_classes := "has_classes" in shape):
-            if not any(each.mapping for each in self._choices_in(wanted)[0]):
-                return None
-            shape = named_shape(restored)
-        for each, stored, inner in _with_json(restored, value, shape):
-            if (
-                "class" in inner
-                and _lacks_keys(each, stored)
-                and (has_classes or self._mapping_beside(wanted, type(each)))
-            ):
-                return Loss(inner["class"] if has_classes else "dict", type(each).__name__, lacks_fields=True)
+    def mistaken_dict(self, wanted: object, restored: object, value: JSON, shape: Shape) -> Loss | None:
+        """For such JSON, return a dict that has lost keys to a class, although its union allows a dict too."""
+        if "has_classes" in shape or not any(each.mapping for each in self._choices_in(wanted)[0]):
+            return None
+        for each, stored, _ in _with_json(restored, value, named_shape(restored)):
+            if _lacks_keys(each, stored) and self._mapping_beside(wanted, kind := type(each)):
+                text = (
+                    f"a dict that would come back as {kind.__name__}, without the keys that this class lacks. Give "
+                    'that model extra="forbid", or a required field that distinguishes it'
+                )
+                return Loss("dict", kind.__name__, text)
         return None
 
     def _takes(self, kind: type, value: JSON) -> bool:
@@ -346,7 +364,27 @@ def lost_objects(restored: object, shape: Shape) -> Iterator[Loss]:
         yield from lost_objects(part, inner)
     if _is_of_other_class(restored, shape) or shape.get("changed"):
         name = _plain_name(type(restored).__name__)
-        yield Loss(_plain_name(shape.get("class", name)), name, is_cut="cut" in shape)
+        yield Loss(_plain_name(shape.get("class", name)), name)
+
+
+def cut_loss(restored: object, shape: Shape) -> Loss | None:
+    """Return an object that has lost the fields of its class, since the model around it declares only a base class."""
+    for each, _, inner in _with_json(restored, None, shape):
+        if "cut" in inner:
+            given, base = inner["class"], type(each).__name__
+            text = (
+                f"a value of type {given}, which would come back as {base}, since Pydantic sends only the fields of "
+                f"the class that a model declares. Annotate that field with SerializeAsAny[{base}]"
+            )
+            return Loss(given, base, text)
+    return None
+
+
+def has_ignored_keys(restored: object, stored: JSON, shape: Shape) -> bool:
+    """Return whether one of the objects in a shape has come back without some of its stored keys."""
+    return any(
+        "class" in inner and _lacks_keys(each, part) for each, part, inner in _with_json(restored, stored, shape)
+    )
 
 
 def class_with_renamed_field(value: object, stored: JSON) -> str:
@@ -459,6 +497,10 @@ def with_read_keys(value: object, stored: JSON, validate: Callable[[JSON], objec
 def marked_like(value: object, other: object) -> object:
     """Give a value the unset fields and the time zones of another one."""
     return _marked(value, _describe(other, []))
+
+
+def _with_key(key: str, tree: Shape) -> Shape:
+    return {key: tree} if tree else {}
 
 
 def _plain_name(name: str) -> str:
@@ -613,7 +655,12 @@ def _default(field: dataclasses.Field[object]) -> object:
 
 
 def _marked(value: Any, shape: Shape, replaced: Mapping[int, object] = MappingProxyType({})) -> Any:
-    """Give a restored value its unset fields and time zones. `replaced` has new parts by the ids of their shapes."""
+    """Give a restored value all that its shape says. `replaced` has new parts by the ids of their shapes."""
+    value = _with_marks(value, shape, replaced)
+    return with_types(value, shape["types"]) if "types" in shape else value
+
+
+def _with_marks(value: Any, shape: Shape, replaced: Mapping[int, object]) -> Any:
     value = replaced.get(id(shape), value)
     if "zone" in shape and isinstance(value, datetime):
         return in_zone(value, shape["zone"])
@@ -638,12 +685,3 @@ def _marked(value: Any, shape: Shape, replaced: Mapping[int, object] = MappingPr
         items = (parts_of(value) | changed).values()
         return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
     return value
-
-
-def in_zone(time: datetime, name: str) -> datetime:
-    """Return a time in its zone. It keeps its fixed offset if this machine has other rules for the zone, or none."""
-    with suppress(LookupError, ValueError, OSError):
-        for fold in (0, 1):
-            if (zoned := time.replace(tzinfo=ZoneInfo(name), fold=fold)).utcoffset() == time.utcoffset():
-                return zoned
-    return time

@@ -36,7 +36,7 @@ LONG: Final = 32
 _REMEDY: Final = (
     "Annotate `state` with a class that names the exact type, or store JSON, such as "
     'model_dump(mode="json", exclude_unset=True) for a model or the name of a time zone. In a union, give each '
-    "class a `Literal` field that names its kind."
+    "class a `Literal` field that names its kind"
 )
 
 _NUMBERS: Final = frozenset({bool, int, float})
@@ -96,8 +96,7 @@ class StepState:
         after = to_json(self.value)
         if same(self._before, after) and (after == self._stored or not self._has_new_defaults):
             return self._stored
-        self._types.log_loss(STATE, self.value, after, _REMEDY, must_fit=True)
-        self._types.log_gained_nulls(STATE, self.value, after)
+        self._types.check(STATE, self.value, after, _REMEDY, must_fit=True)
         if guard is not None and not isinstance(self.value, dict):  # the next step needs the same types
             after = guard.redaction.value(after, keep_types=True)
         if hasattr(self.value, "model_dump"):
@@ -224,7 +223,7 @@ class _StateCopy:
 
     def _new_json(self, value: object) -> JSON:
         if (converted := to_json(value)) != value:
-            self._types.log_loss(STATE, value, converted, _REMEDY)
+            self._types.check(STATE, value, converted, _REMEDY)
         return converted
 
 

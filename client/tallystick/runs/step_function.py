@@ -1,33 +1,35 @@
 """A function that is a step: its options, which are checked when it is decorated, and its single calls.
 
 The parameters `effect_key` and `state` are filled by the run. They are no part of the call's identity, and neither is
-`self`.
+`self`, so a run refuses equal calls on two objects.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 import orjson
 
 from tallystick._inspection.closures import file_of
-from tallystick._model.conversion import argument_json, is_argument, stored_fields
+from tallystick._model.conversion import argument_json, is_argument, stored_fields, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shape, Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
+from tallystick.runs.common_types import types_in, with_types
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
 from tallystick.runs.identity import STEP_LABELS, check_label, function_name, once_name, stored_label
 from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
-from tallystick.runs.losses import first_loss
+from tallystick.runs.losses import Allowed, first_loss
+from tallystick.runs.own_objects import is_of_library
 from tallystick.runs.retry import ATTEMPTS, GiveUp, RetryPolicy
 
 if TYPE_CHECKING:
@@ -214,11 +216,13 @@ class StepCall:
     Attributes:
         arguments: the arguments by name, with defaults.
         given: the same as JSON, without `self`.
+        is_restored: some arguments were made from stored JSON, which may differ from their own.
     """
 
     step: StepFunction
     arguments: Mapping[str, object]
     given: dict[str, JSON]
+    is_restored: bool = False
 
     @property
     def digest(self) -> str:
@@ -253,14 +257,16 @@ class StepCall:
         return {**record, ONCE_CLASSES: classes} if classes and self.step.once_per else record
 
     def _shape_of(self, name: str) -> Shape:
-        value = self.arguments[name]
-        if not self._types_of(name).is_json(name):
-            shape = self.step.types.shapes.shape_of(value)
-        elif loss := first_loss(value, self.given[name]):
-            shape = {"sent": [loss.given, loss.restored]}
+        value, types = self.arguments[name], self._types_of(name)
+        if type(value) is str:
+            return {} if types.is_json(name) else types.exact_shape(name, value, value, {})[0]
+        if not types.is_json(name):
+            shape, loss = types.exact_shape(name, value, self.given[name], types.shapes.shape_of(value))
         else:
-            return {}
-        return shape | {"partial": True} if loses_content(value) else shape
+            tree = types_in(value, enters_objects=False)
+            shape = {"types": tree} if tree else {}
+            loss = first_loss(value, with_types(to_json(value), tree), Allowed())
+        return shape | {"partial": True} if loss or loses_content(value) else shape
 
     def incomplete_in(self, recorded: Mapping[str, JSON]) -> list[str]:
         """Return the arguments that `with_given` would replace by values whose hidden fields weren't stored."""
@@ -282,7 +288,7 @@ class StepCall:
             name: self._types_of(name).convert(name, Shaped(given[name], shapes.get(name, {})))
             for name in self._differing(given)
         }
-        return replace(self, arguments={**self.arguments, **stored}, given={**self.given, **given})
+        return replace(self, arguments={**self.arguments, **stored}, given={**self.given, **given}, is_restored=True)
 
     def _types_of(self, name: str) -> Types:
         """A model or a dataclass without an annotation comes back as the class of this call's own argument."""
@@ -302,7 +308,7 @@ class StepCall:
         """Call a plain function and return its result as JSON."""
         bound = self.bound(filled)
         scope.runs()
-        with scope.entered(), self._watching_changes(), Unfreezing():
+        with scope.entered(), self._refusing_changes(scope), Unfreezing():
             with EndingForks() if scope.run.workflow else nullcontext():
                 result = self.step.body(*bound.args, **bound.kwargs)
             return self._result(result)
@@ -324,7 +330,7 @@ class StepCall:
                     from tallystick.runs.step_clock import StepClock
 
                     scope.clock = StepClock(timeout_s, deadline_mover(limit), stops_for_questions=self.step.is_tool)
-                with renewed_for(timeout_s), scope.entered(), self._watching_changes(), Unfreezing():
+                with renewed_for(timeout_s), scope.entered(), self._refusing_changes(scope), Unfreezing():
                     with EndingForks() if scope.run.workflow else nullcontext():
                         result = self.step.body(*bound.args, **bound.kwargs)
                         if inspect.isawaitable(result):
@@ -338,27 +344,63 @@ class StepCall:
         raise TimeoutError(f"step {self.step.label} took longer than {timeout_s} s; its effect may have happened")
 
     @property
+    def receiver(self) -> object:
+        """The object or the class whose method the step is, or None."""
+        return self.arguments.get(self.step.owner_parameter or "", getattr(self.step.function, "__self__", None))
+
+    @property
     def owner(self) -> object:
-        """The object whose method the step is, or None."""
-        owner = self.arguments.get(self.step.owner_parameter or "", getattr(self.step.function, "__self__", None))
-        return None if isinstance(owner, type) else owner
+        """The same, but None for a class."""
+        return None if isinstance(owner := self.receiver, type) else owner
+
+    def for_two_objects(self) -> Invalid:
+        """Return the error for a call that equals an earlier one on another object."""
+        where = ", and name it in once_per" if self.step.once_per else ""
+        return Invalid(
+            f"step {self.step.label} is called on two objects with equal arguments. `self` doesn't identify a call, so "
+            f"one could get the other's result. Pass what distinguishes the objects as an argument{where}",
+            reason=Reason.AMBIGUOUS_CALL,
+            metadata={"step": self.step.label},
+        )
 
     @contextmanager
-    def _watching_changes(self) -> Iterator[None]:
-        """Warn if the step changes its object, an argument or a captured variable, since a replay won't do that."""
-        owner = self.owner
-        before = {} if owner is None else pitfalls.plain_fields(owner)
-        variables = CapturedVariables([self.step.function])
+    def _refusing_changes(self, scope: Scope) -> Iterator[None]:
+        """Fail the step if it changes an argument or its object, since a replay won't do that."""
+        step, given, fields = self.step, self.given, self._public_fields()
+        if self.is_restored or not (step.identified_by is None or step.takes_key):
+            given = step.as_json(self.arguments, None)
+        variables = CapturedVariables([step.function])
         yield
-        variables.warn_if_changed(f"step {self.step.label}")
-        fields = [] if owner is None else pitfalls.differing(before, pitfalls.plain_fields(owner))
-        changed = [f"self.{name}" for name in fields]
-        for name, given in self.given.items():
-            with suppress(Invalid, RuntimeError):  # It is no JSON any more, or another thread is changing it.
-                if isinstance(given, dict | list) and not is_argument(self.arguments.get(name, given), given):
-                    changed.append(f"its argument {name}")
+        variables.warn_if_changed(f"step {step.label}")
+        changed = [
+            name for name, before in given.items() if isinstance(before, dict | list) and self._differs(name, before)
+        ]
+        now = self._public_fields()
+        changed += [f"self.{name}" for name in fields | now if fields.get(name) != now.get(name)]
         if changed:
-            pitfalls.step_changed(self.step.label, changed)
+            from tallystick.runs.refusals import refusal
+
+            error = Invalid(
+                f"{', '.join(changed)} changed during step {step.label}. A replay skips the step, so that change would "
+                "be lost. Change a copy and return it, or use the parameter `state`. If other code changes an argument "
+                "meanwhile, pass a copy. Give a cache in `self` a name that begins with an underscore",
+                reason=Reason.CHANGE_LOST,
+                metadata={"step": step.label, "changed": ",".join(changed)},
+            )
+            raise refusal(scope, error)
+
+    def _differs(self, name: str, before: JSON) -> bool:
+        try:
+            return not is_argument(self.arguments.get(name, before), before)
+        except Invalid, RuntimeError:  # It is no JSON any more, or another thread is changing it.
+            return True
+
+    def _public_fields(self) -> dict[str, str]:
+        """A library's own object may keep counters and sessions, on which the program doesn't rely."""
+        owner = self.owner
+        if owner is None or (not self.step.owner_parameter and is_of_library(owner, "")):
+            return {}
+        return {name: each for name, each in pitfalls.plain_fields(owner).items() if not name.startswith("_")}
 
     def _result(self, result: object) -> JSON:
         try:

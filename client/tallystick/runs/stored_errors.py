@@ -26,6 +26,7 @@ from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick._util.lazy_imports import import_pending
 from tallystick.errors import Invalid
+from tallystick.runs.common_types import in_zone
 from tallystick.runs.current import CURRENT
 from tallystick.runs.error_classes import (
     class_name,
@@ -41,7 +42,6 @@ from tallystick.runs.error_credentials import text_without_credentials, without_
 from tallystick.runs.hidden_fields import content_hash
 from tallystick.runs.identity import module_name
 from tallystick.runs.json_conversion import Types
-from tallystick.runs.shapes import in_zone
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard

@@ -57,7 +57,6 @@ class Checker:
     blocking: Blocking | None
     prefix: str
     ignore: Collection[str]
-    strict: bool
     limit_s: float
     progress: Callable[[int, int], object] | None
 
@@ -153,7 +152,7 @@ class _DryExecution(Execution):
         run, store, lease = found.run, checker.store, cast("ClaimedLease", _NoLease())
         run.has_run_before = bool(run.started_unix_ms)
         log, writer = checker.open_log(store, run.agent), OutputWriter(store)
-        super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None, is_strict=checker.strict)
+        super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None)
         parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
         self._replay.control = self._dry = _DryControl(run, store, *parts)
         self._replay.journal.hold = self._note_hold
@@ -172,14 +171,14 @@ class _DryExecution(Execution):
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         self.run.given_agent = agent
         try:
-            self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
+            self._workflow.with_arguments(agent, arguments)
         except (TypeError, Invalid) as error:
             return replace(result, problem=f"its arguments don't fit ({error})")
         if not run.has_run_before:
             return result
         await self._load()
         fill = self._scope.first_defaults
-        function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
+        function = self._workflow.with_arguments(agent, arguments, fill=fill)
         with self._scope.entered():
             code = self._code.start(function)
         try:

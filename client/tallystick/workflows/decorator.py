@@ -8,16 +8,16 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, cast, overload
 
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
 from tallystick._model.limit import Limit
 from tallystick._util.lazy_imports import names_in
 from tallystick._util.signatures import signature
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import CURRENT
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.json_conversion import Types, held_if_old
 from tallystick.runs.step_function import is_async, is_generator
 from tallystick.workflows.arguments import Arguments, Input, read_arguments
 from tallystick.workflows.budgets import budget_text
@@ -33,7 +33,6 @@ class Workflow[ResultT]:
 
     Attributes:
         name: the name under which its runs are stored.
-        strict: the option of `tallystick.workflow` with this name.
     """
 
     _result: ResultT  # Only type checkers read it, through `Startable`.
@@ -43,13 +42,11 @@ class Workflow[ResultT]:
         function: Callable[..., Any],
         name: str | None,
         max_recoveries: int,
-        strict: bool = True,
         budget: Mapping[str, float] | None = None,
     ) -> None:
         self.function: Final = function
         self.name: Final[str] = name if name is not None else getattr(function, "__name__", "")
         self.max_recoveries: Final = max_recoveries
-        self.strict: Final = strict
         self.budget_text = budget_text(budget)
         self.declared: Final = self  # A copy with other options still refers to this one.
         self.is_async: Final = is_async(function)
@@ -100,14 +97,14 @@ class Workflow[ResultT]:
         return ""
 
     def with_arguments(
-        self, agent: object, stored: JSON, *, is_strict: bool = False, fill: Callable[..., Any] | None = None
+        self, agent: object, stored: JSON, *, fill: Callable[..., Any] | None = None
     ) -> Callable[[], Any]:
         """Return the call of the function with stored arguments, which get the types of their annotations.
 
         Raises:
-            Invalid: an argument doesn't fit its annotation, and `is_strict` is set.
+            Invalid: an argument doesn't fit its annotation.
         """
-        convert = functools.partial(self._argument, is_strict=is_strict, fill=fill)
+        convert = functools.partial(self._argument, fill=fill)
         bound = self._mapped(agent, *read_arguments(stored), convert)
         return functools.partial(self.function, *bound.args, **bound.kwargs)
 
@@ -115,27 +112,27 @@ class Workflow[ResultT]:
         """Yield the classes that the annotations of its parameters allow, at any depth."""
         return self.types.classes(self._signature.parameters)
 
-    def _argument(self, name: str, stored: Any, *, is_strict: bool, fill: Callable[..., Any] | None) -> object:
+    def _argument(self, name: str, stored: Any, *, fill: Callable[..., Any] | None) -> object:
         given = stored.value if isinstance(stored, Input) else stored
         try:
             if isinstance(stored, Input):
                 value = self.types.fit(name, stored.value, stored.text)
             else:
-                value = self.types.validate(name, stored, checks_json=is_strict)
+                value = self.types.validate(name, stored, is_sent=True)
         except ValueError as error:
             if given is None and (parameter := self._signature.parameters.get(name)) and parameter.default is None:
                 return None  # Many programs write `note: str = None`.
-            if not is_strict:
-                return self.types.unfit(name, given, error)
             detail = self.types.unfit_fields(name, error)
         else:
-            if is_strict and (problem := self.types.renamed_field(name, value, given)):
+            if problem := self.types.renamed_field(name, value, given):
                 raise problem
             return self.types.stable(name, value, given, functools.partial(fill, name) if fill else None)
         raise Invalid(
             f"workflow {self.name}: the argument {name!r} does not fit its annotation{detail}. "
             "Start a run with another value. If this run has made calls already, widen the annotation and retry it",
+            reason=Reason.SCHEMA_VIOLATION,
             metadata={"field": name},
+            advice="",
         )
 
     def _with_stored(self, arguments: Arguments) -> list[tuple[str, object, JSON]]:
@@ -228,7 +225,7 @@ def workflow(
     *,
     name: str | None = None,
     max_recoveries: int = MAX_RECOVERIES,
-    strict: bool = True,
+    strict: Literal[True] = True,
     budget: Mapping[str, float] | None = None,
 ) -> _Decorator: ...
 
@@ -239,7 +236,7 @@ def workflow(
     *,
     name: str | None = None,
     max_recoveries: int = MAX_RECOVERIES,
-    strict: bool = True,
+    strict: Literal[True] = True,
     budget: Mapping[str, float] | None = None,
 ) -> Any:
     """Make a function a workflow, whose runs are stored so that any worker can execute and continue them.
@@ -275,8 +272,7 @@ def workflow(
     Args:
         name: The name under which runs are stored and workers find the function. The default is the function's name.
         max_recoveries: A run fails with `WorkersLost` if it loses more workers than this without completing a step.
-        strict: Whether a run fails if one of its arguments doesn't fit its annotation, even if the run has begun.
-            Otherwise the function gets the stored JSON, and the run gets a warning.
+        strict: Has no effect, and can't be turned off. A run whose arguments don't fit their annotations fails.
         budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
             descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
             An open run that began without a budget gets this one when a worker that could execute it takes the run or
@@ -286,9 +282,15 @@ def workflow(
         Invalid: The function is a method, a generator or a nested function that has captured values, or it has a
             parameter named `id`, `at`, `timeout` or `if_busy`, which are the options of `Agent.start`.
     """
+    if not strict:
+        raise Invalid(
+            "strict=False no longer exists, since a workflow's arguments must fit their annotations. Remove it, and "
+            "widen the annotation of a parameter that has to accept other values",
+            metadata={"field": "strict"},
+        )
     if function is None:
-        return functools.partial(Workflow, name=name, max_recoveries=max_recoveries, strict=strict, budget=budget)
-    return Workflow(function, name, max_recoveries, strict, budget)
+        return functools.partial(Workflow, name=name, max_recoveries=max_recoveries, budget=budget)
+    return Workflow(function, name, max_recoveries, budget)
 
 
 def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
@@ -308,11 +310,10 @@ def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
 def arrives_unchanged(workflow: Workflow[Any], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
     """Return whether these arguments can be stored, and a run would get them as they are."""
     try:
-        _, arguments = stored_call(workflow, args, kwargs)
-        arguments.to_store()
+        stored_call(workflow, args, kwargs)[1].to_store()
     except Invalid:
         return False
-    return not any(workflow.types.loss(*each) for each in workflow._with_stored(arguments))  # noqa: SLF001
+    return True
 
 
 def budget_of(named: Workflow[Any] | str) -> bytes:
@@ -327,7 +328,7 @@ def stored_call(
 
     Raises:
         TypeError: the arguments do not fit the function.
-        Invalid: it is no workflow, or an argument is not JSON.
+        Invalid: it is no workflow, or an argument is not JSON or wouldn't arrive equal.
     """
     if isinstance(named, Workflow):
         named.check_arguments(args, kwargs)
@@ -337,12 +338,13 @@ def stored_call(
     check_text(workflow=name)
     try:
         arguments = Arguments.of(args, kwargs, None if isinstance(named, str) else named.types)
+        for each in named._with_stored(arguments) if isinstance(named, Workflow) else ():  # noqa: SLF001
+            cast("Workflow[Any]", named).types.check(*each)
     except Invalid as error:
+        if error.reason is Reason.VALUE_LOST:
+            raise held_if_old(error) from None
         text = f"an argument of workflow {name}: {error.message}. Connections belong in globals"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
-    if isinstance(named, Workflow):
-        for each in named._with_stored(arguments):  # noqa: SLF001 - no part of the public class
-            named.types.log_loss(*each)
     return name, arguments
 
 

@@ -35,6 +35,7 @@ from tallystick.runs.notes import DIVERGED
 from tallystick.runs.pitfalls import released_by_suspension, warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
+from tallystick.runs.refusals import refuse
 from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import record_end
 from tallystick.runs.retry import GiveUp
@@ -127,8 +128,6 @@ class Execution:
         writer: OutputWriter,
         blocking: Blocking | None,
         on_change: Callable[[], None],
-        *,
-        is_strict: bool = False,
     ) -> None:
         agent = log.agent
         self.store: Final = writer.store
@@ -138,7 +137,6 @@ class Execution:
         self.package: Final = (workflow.function.__module__ or "").partition(".")[0]  # `exec` may leave it None.
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
-        self.is_strict: Final = is_strict or workflow.strict
         self.is_free_of_pause: Final = stored.is_free_of_pause
         self.budgeted: Final = stored.budgeted
         self.unpriced_calls: Final[set[str]] = set()
@@ -406,7 +404,10 @@ class Execution:
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         self.run.given_agent, self.run.effect_seed = agent, self._stored.token
         fill = scope.first_defaults
-        function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict, fill=fill)
+        try:
+            function = self._workflow.with_arguments(agent, arguments, fill=fill)
+        except Invalid as error:
+            await refuse(scope, error)
         with scope.entered(), self.control.direct_model_calls.watching():
             code = self._code.start(function)
         self.cancellation.start()

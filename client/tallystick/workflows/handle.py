@@ -485,13 +485,13 @@ async def send(
         raise Invalid(
             "a message cannot be None, which `receive` returns if there is none", metadata={"field": "message"}
         )
-    value = sent_json(message)
+    value, shape = sent_json(message), sent_shape(message)
     if payload_reference(value) is not None:  # A later execution would get the payload's content in its place.
         raise Invalid("a message cannot have just the keys $result and names", metadata={"field": "message"})
 
     async def write(key: str) -> None:
         check_no_masked_secret(message, value)
-        await store.send(ref, with_shape(identity[2], sent_shape(message)), store.calls.key(given_key or key), run)
+        await store.send(ref, with_shape(identity[2], shape), store.calls.key(given_key or key), run)
 
     to_run = [run] if run else []
     identity: list[JSON] = [store.namespace, ref.agent, value, given_key, *to_run]
@@ -567,4 +567,4 @@ def typed_result(types: Types, stored: JSON, run: JSON, *, counts: bool) -> obje
     if (scope := CURRENT.get()) is None or scope.run.has_ended:
         return types.convert("return", stored)
     stored = types.with_first_defaults(stored, functools.partial(scope.first_defaults, run, counts=counts))
-    return types.convert("return", stored, scope.run.result_has_changed)
+    return types.convert("return", stored)

@@ -83,7 +83,6 @@ class Worker:
         grace_s: float,
         blocking: Blocking | None,
         agent: str = "",
-        strict: bool = False,
     ) -> None:
         check_workflows(workflows, is_blocking=blocking is not None)
         if not (isinstance(concurrency, int) and concurrency > 0 and 0 < ttl_s < math.inf and grace_s >= 0):
@@ -107,7 +106,6 @@ class Worker:
         self._executions: dict[asyncio.Task[None], Execution] = {}
         self._cancelled: frozenset[int] = frozenset()
         self._other_holders: Sequence[str] = ()
-        self._is_strict = strict
         self._execution_class = Execution
         self._in_contact_s = -math.inf
         self._has_work = self._is_work_announced = False
@@ -312,7 +310,6 @@ class Worker:
             writer,
             self._blocking,
             self._news.set,
-            is_strict=self._is_strict,
         )
         if run.number in self._cancelled:  # That news was faster than the claim's answer.
             execution.cancel()

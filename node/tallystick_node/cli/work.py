@@ -43,7 +43,6 @@ class _Options(TypedDict):
     prefix: str
     ttl_s: float
     grace_s: float
-    strict: bool
 
 
 class _Started(NamedTuple):
@@ -74,7 +73,6 @@ class _Started(NamedTuple):
 @click.option(
     "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
 )
-@click.option("--strict", is_flag=True, help="Validate the arguments of runs even for workflows with strict=False.")
 @click.option("--previews", is_flag=True, help="Store a short form of each step's arguments, for the console.")
 @click.option("--reload", is_flag=True, help="Restart when a Python file below this folder changes. For development.")
 @click.option("--health-port", type=click.IntRange(1, 65535), metavar="PORT", help="Answer /livez and /readyz here.")
@@ -104,7 +102,6 @@ def work(
     health_port: int | None,
     observe: str,
     *,
-    strict: bool,
     reload: bool,
     **for_client: Any,
 ) -> None:
@@ -126,7 +123,7 @@ def work(
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter() if connection.as_json else TextFormatter())
     logging.basicConfig(handlers=[handler])  # This does nothing if one of the modules has set up logging.
-    options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s, strict=strict)
+    options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
     connection = connection.with_options(observe=_OBSERVE[observe], **for_client)
     health_address = f"{health_host}:{health_port}" if health_port else ""
     asyncio.run(_work(connection, workflows, actor, options, reloader, health_address))

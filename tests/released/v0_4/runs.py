@@ -322,7 +322,7 @@ async def refunds(agent):
     return [paid, await agent.receive(), await agent.receive(), await work(agent.name, "after")]
 
 
-refunds_leniently = tallystick.workflow(name="refunds-leniently", strict=False)(refunds.__wrapped__)
+refunds_leniently = tallystick.workflow(name="refunds-leniently")(refunds.__wrapped__)
 
 
 async def deploy(case: Case, workflow) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -20,9 +21,9 @@ async def workflow(agent):
     await PROGRAM["body"](agent)
 
 
+@dataclass
 class Account:
-    def __init__(self, name):
-        self.name = name
+    name: str = field(compare=False)  # Equal calls on objects that differ would be refused in any order.
 
     @tallystick.step
     async def charge(self, *, effect_key):

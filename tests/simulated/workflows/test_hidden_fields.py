@@ -62,32 +62,12 @@ async def handles(agent, how, ibans):
         await pay_once(HIDING[how](iban))
 
 
-async def warnings_of(client, *args, **options):
-    async with client.worker(handles):
-        await (run := await client.agent("a").start(handles, *args, **options)).result()
-    return " ".join((await run.info()).warnings)
-
-
-@pytest.mark.parametrize("how", ["excluded", "private"])
+@pytest.mark.parametrize("how", ["secret", "bare secret", "excluded", "private"])
 @simulated()
-async def test_once_per_warns_if_it_skips_a_value_that_differs_in_an_unstored_field(cluster, client, how, caplog):
-    await warnings_of(client, how, ["DE1", "DE2"])
-    assert "happens once per Payout, which is compared by its JSON" in caplog.text
-    assert happened == ["paid"]
-
-
-@pytest.mark.parametrize(("how", "paid"), [("secret", 1), ("bare secret", 0)])
-@simulated()
-async def test_once_per_refuses_values_that_differ_only_in_a_secret(cluster, client, how, paid):
-    with pytest.raises(tallystick.Invalid, match="only asterisks"):
-        await client.agent("a").run(handles, how, ["DE1", "DE2"])
-    assert len(happened) == paid
-
-
-@simulated()
-async def test_once_per_warns_each_run_that_a_secret_does_not_count(cluster, client):
-    for iban in ("DE1", "DE2"):
-        assert "has a secret, which doesn't count" in await warnings_of(client, "secret", [iban])
+async def test_once_per_refuses_a_value_with_a_part_that_is_not_stored(cluster, client, how):
+    with pytest.raises(tallystick.Invalid, match="Name a plain id"):
+        await client.agent("a").run(handles, how, ["DE1"])
+    assert not happened
 
 
 @tallystick.step
@@ -155,10 +135,9 @@ async def test_a_template_string_is_refused_where_a_repeated_call_would_need_it(
 
 
 @simulated()
-async def test_a_repeated_call_logs_that_its_stored_argument_has_lost_a_type(cluster, client, caplog):
+async def test_a_repeated_call_gets_its_stored_argument_with_its_types(cluster, client):
     await repeat_transfer(client, {"amount": Decimal("1.5")}, {"amount": Decimal("2.5")})
-    assert happened[1] == {"amount": "1.5"}
-    assert "type Decimal, which a run gets as str" in caplog.text
+    assert happened[1] == {"amount": Decimal("1.5")}
 
 
 @tallystick.step(attempts=1)

@@ -105,13 +105,11 @@ async def test_the_other_class_does_not_get_the_key_of_an_unfinished_call(cluste
 
 @pytest.mark.parametrize(("pair", "how"), [("dataclasses", "untyped"), ("subclass", "call")])
 @simulated()
-async def test_a_later_run_gets_a_warning_if_a_deploy_may_have_changed_the_class(cluster, client, pair, how):
-    warnings = []
-    async with client.worker(books_once):
-        for at in (0, 0, 1):
-            await (run := await client.agent("a").start(books_once, pair, [at], how)).result()
-            warnings.append(["only renamed the class" in each for each in (await run.info()).warnings])
-    assert warnings == [[], [], [True]]
+async def test_a_later_run_is_refused_if_a_deploy_may_have_changed_the_class(cluster, client, pair, how):
+    for _ in range(2):
+        await client.agent("a").run(books_once, pair, [0], how)
+    with pytest.raises(tallystick.Invalid, match="AMBIGUOUS_CALL"):
+        await client.agent("a").run(books_once, pair, [1], how)
 
 
 @tallystick.step

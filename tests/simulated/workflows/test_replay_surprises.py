@@ -119,7 +119,7 @@ async def test_a_dict_that_is_returned_for_a_class_keeps_its_first_defaults(clus
     async with client.worker(extracts, chooses):
         results = [await (await client.agent("a").start(extracts)).result() for _ in range(2)]
     assert len(happened) == 2
-    assert results == [[happened[0][2], {}]] * 2
+    assert results == [(happened[0][2], {})] * 2
 
 
 @pytest.mark.slow
@@ -171,13 +171,13 @@ async def test_a_replay_gets_the_defaults_of_the_first_execution(cluster, client
     assert len(set(numbers[1:])) == 6
 
 
-def test_a_field_that_the_run_cannot_keep_gets_a_warning(caplog):
+def test_a_field_that_the_run_cannot_keep_is_refused():
     class Renumbered(Order):
         def model_post_init(self, _context):
             self.number = Order().number
 
-    testing.run(lambda agent: agent.ask("Which?", as_type=Renumbered), answers={"Which?": {}})
-    assert "another value in each replay" in caplog.text
+    with pytest.raises(tallystick.Invalid, match="VALUE_LOST"):
+        testing.run(lambda agent: agent.ask("Which?", as_type=Renumbered), answers={"Which?": {}})
 
 
 def test_steps_that_only_read_the_state_get_the_same_defaults():
@@ -235,14 +235,13 @@ async def test_a_cancel_that_cannot_enter_an_interrupted_step_leaves_a_warning(c
         assert ("book, so cleanup" if is_nested else "slow, so cleanup") in warning
 
 
-def test_the_step_that_makes_a_state_unreadable_is_named(caplog):
+def test_the_step_that_makes_a_state_unreadable_is_refused():
     @tallystick.step()
     def take(state: Order):
         state.number -= 1
 
-    with pytest.raises(Invalid, match="does not fit"):
-        testing.run(lambda agent: [take(), take()], state={"number": 0})
-    assert "take: its argument 'state' has a value of type Order whose JSON doesn't fit" in caplog.text
+    with pytest.raises(Invalid, match="VALUE_LOST"):
+        testing.run(lambda agent: take(), state={"number": 0})
 
 
 @tallystick.workflow

@@ -73,12 +73,12 @@ async def carry_things(agent, things: Things) -> Things:
     return things
 
 
-@tallystick.workflow(strict=False)
+@tallystick.workflow
 async def count_copies(agent, copies: int):
     return copies
 
 
-@tallystick.workflow(strict=True)
+@tallystick.workflow
 async def count_volumes(agent, volumes: int):
     happened.append(volumes)
 
@@ -107,14 +107,14 @@ async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cl
         return await (await client.agent("a").start("count_copies", copies, id=run_id)).result()
 
     async with client.worker(count_copies):
-        assert [await result("plain", "20"), await result("plain", Input("20"))] == ["20", "20"]
         assert [await result("marked", Input("20")), await result("marked", "20")] == [20, 20]
-        with pytest.warns(RuntimeWarning, match="'copies' does not fit"):
-            assert await result("unfit", Input("five")) == "five"
+        for copies in ("20", Input("20")):
+            with pytest.raises(Invalid, match="'copies' does not fit"):
+                await result("plain", copies)
 
 
 @simulated()
-async def test_a_strict_run_fails_before_its_code_begins(cluster, client):
+async def test_a_run_with_an_unfit_argument_fails_before_its_code_begins(cluster, client):
     async with client.worker(count_volumes):
         for volumes in (Input("five"), "5"):
             with pytest.raises(Invalid, match="'volumes' does not fit"):
@@ -175,7 +175,7 @@ async def test_a_secret_that_would_arrive_as_asterisks_is_refused(cluster, clien
         lambda: agent.send(logins),
         lambda: agent.update({"logins": logins}),
     ):
-        with pytest.raises(Invalid, match="SecretStr would be stored as asterisks"):
+        with pytest.raises(Invalid, match=r"SecretStr.* would be stored as asterisks"):
             await call()
     await agent.send("**********")
 
@@ -188,7 +188,9 @@ async def take_things(agent):
     answer = await agent.ask("Which?", id="q", as_type=dict[str, Price | Change])
     assert (answer["b"], answer["a"].model_fields_set) == (Price(value=5), {"name"})
     await agent.sleep(3600)
-    return await agent.receive()
+    with pytest.raises(Invalid, match="VALUE_LOST"):
+        await agent.receive()
+    return await agent.receive(as_type=dict)
 
 
 async def answer_first(client, answer):
@@ -200,7 +202,7 @@ async def answer_first(client, answer):
 @simulated()
 async def test_typed_messages_and_answers_arrive_as_they_were_sent(cluster, client):
     agent = client.agent("a")
-    for message in ({}, things_with(""), Change()):
+    for message in ({}, things_with(""), Change(), Change()):
         await agent.send(message)
     async with client.worker(take_things):
         run = await agent.start(take_things)
@@ -229,42 +231,19 @@ def counted():
     return tally
 
 
-@pytest.mark.slow
-@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
-    ("wanted", "value"),
-    [(Tally, counted()), (Box[Change], Box[Change](content=Move(city="Oslo"))), (Any, Order()), (Any, (1,))],
+    ("wanted", "value"), [(Tally, counted()), (Box[Change], Box[Change](content=Move(city="Oslo")))]
 )
 @simulated()
-async def test_what_arrives_changed_is_logged_on_every_route(cluster, client, caplog, wanted, value):
-    def given():
-        return wanted, value
+async def test_what_no_annotation_restores_is_refused_on_every_route(cluster, client, wanted, value):
+    async def take(agent, given):
+        pass
 
-    async def keep(state):
-        state["kept"] = value
-        return value
-
-    async def take(agent, direct=None, named=None):
-        happened.append(await keep())
-        await agent.receive(as_type=given()[0])
-        await agent.ask("Which?", as_type=given()[0])
-
-    reader.cache_clear()
-    keep.__annotations__ = {"state": dict[str, wanted], "return": wanted}
-    take.__annotations__ = {"direct": wanted, "named": wanted}
-    keep, take, agent = tallystick.step(name=f"keep-{id(value)}")(keep), tallystick.workflow(take), client.agent("a")
-    await client.agent("later").start(take, value, at=3600)
-    await agent.send(value)
-    async with client.worker(take):
-        run = await agent.start("take", named=value)
-        await answer_first(client, value)
-        await run.result()
-    routes = ["result", "'state'", "'direct'", "'named'", "a message", "an answer"]
-    logged = [each for each in routes if f"{each} has a value of type" in caplog.text]
-    if isinstance(value, Box):  # A result is stored with the fields of its subclasses.
-        assert (logged, repr(happened[-1])) == (routes[1:], repr(value))
-    else:
-        assert logged == routes
+    take.__annotations__ = {"given": wanted}
+    agent = client.agent("a")
+    for send, *first in ((agent.start, tallystick.workflow(take)), (agent.start, "take"), (agent.send,)):
+        with pytest.raises(Invalid, match="VALUE_LOST"):
+            await send(*first, value)
 
 
 def test_an_object_that_cannot_be_restored_still_meets_the_rules_of_its_annotation():
@@ -296,7 +275,7 @@ class Chat(BaseModel):
 
 
 @simulated()
-async def test_the_models_in_a_typed_state_are_stored_with_all_fields_and_warn(cluster, client, caplog):
+async def test_the_models_in_a_typed_state_are_stored_with_all_fields(cluster, client):
     @tallystick.step
     async def say_in_chat(fields, state: Chat):
         state.said.append(Choice(reason="stop", **fields))
@@ -309,7 +288,6 @@ async def test_the_models_in_a_typed_state_are_stored_with_all_fields_and_warn(c
     await agent.save({"said": [stop | {"newer": None}]})
     await agent.run(chat)
     assert [each["text"] for each in (await agent.get_state())["said"]] == [None] * 3
-    assert caplog.text.count("has a model with unset fields") == 1
 
 
 @simulated()
@@ -336,33 +314,32 @@ class Said(TypedDict):
     parts: Iterable[str]
 
 
-def test_a_typed_dict_keeps_its_lists_and_warns_about_keys_that_it_loses(caplog):
-    types, said = types_of(list[Said]), [{"parts": ["a"]}]
-    assert (types.convert("return", types.result_json(said)), caplog.text) == (said, "")
-    types.result_json([{"parts": [], "reasoning": "b"}])
-    assert "keys that its annotation doesn't list" in caplog.text
+@pytest.mark.parametrize("said", [[{"parts": ["a"]}], [{"parts": [], "reasoning": "b"}]])
+def test_a_result_that_is_a_typed_dict_keeps_its_lists_and_its_keys(said):
+    types = types_of(list[Said])
+    assert types.convert("return", types.result_json(said)) == said
 
 
-def test_a_replay_warns_about_stored_keys_that_a_typed_dict_does_not_list(caplog):
-    assert types_of(list[Said]).convert("return", [{"parts": [], "reasoning": "b"}]) == [{"parts": []}]
-    assert "keys that its annotation doesn't list" in caplog.text
+def test_a_message_with_keys_that_its_typed_dict_does_not_list_is_refused():
+    with pytest.raises(Invalid, match="VALUE_LOST"):
+        reader("a message", list[Said])([{"parts": [], "reasoning": "b"}])
 
 
-def test_a_strict_run_takes_none_only_where_that_is_the_default():
+def test_a_run_takes_none_only_where_that_is_the_default():
     @tallystick.workflow
     def annotate(agent, title: str, note: str = None):  # noqa: RUF013
         return title, note
 
-    assert annotate.with_arguments(None, {"args": ["a", None]}, is_strict=True)() == ("a", None)
+    assert annotate.with_arguments(None, {"args": ["a", None]})() == ("a", None)
     with pytest.raises(Invalid, match="'title' does not fit"):
-        annotate.with_arguments(None, {"args": [None]}, is_strict=True)
+        annotate.with_arguments(None, {"args": [None]})
 
 
-def test_a_strict_run_names_the_fields_that_do_not_fit():
+def test_a_run_names_the_fields_that_do_not_fit():
     async def change_strictly(agent, change: Change): ...
 
     with pytest.raises(Invalid, match=r"annotation \(missing or wrong: eMail\)"):
-        tallystick.workflow(change_strictly).with_arguments(None, {"args": [{"eMail": []}]}, is_strict=True)
+        tallystick.workflow(change_strictly).with_arguments(None, {"args": [{"eMail": []}]})
 
 
 @pytest.mark.slow

@@ -30,7 +30,6 @@ _RUNS_NAMED: Final = 5
 @click.argument("modules", metavar="MODULE...", nargs=-1, required=True)
 @click.option("--prefix", default="", help="Only runs of the agents whose names begin with this.")
 @click.option("--ignore", metavar="WORKFLOW", multiple=True, help="Skip the runs of this workflow. May be repeated.")
-@click.option("--strict", is_flag=True, help="Validate the arguments of runs even for workflows with strict=False.")
 @click.option(
     "--time-limit", "limit_s", type=click.FloatRange(0, min_open=True), default=CHECK_LIMIT_S, show_default=True,
     metavar="SECONDS", help="How long the code of a run may take between two of its calls.",

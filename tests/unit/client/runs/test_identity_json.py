@@ -21,7 +21,6 @@ FALSIFIED = {"validator", "alias"}
 """0.3.0 returned another number than the step had, so it made the next call with that number."""
 
 
-@pytest.mark.filterwarnings("ignore:.*does not fit its annotation")
 @pytest.mark.parametrize("name", SAMPLES)
 def test_identities_are_those_of_the_release(name):
     (wanted, value), (of_step, of_run, passed_on) = SAMPLES[name], RECORDED[name]
@@ -31,6 +30,8 @@ def test_identities_are_those_of_the_release(name):
     types = types_of(wanted)
     stored_then, stored_now = to_json(value), types.result_json(value)
     assert encode(argument_json(types.convert("return", stored_then))) == passed_on
+    if name == "no annotation":  # It is refused today.
+        return
     assert encode(argument_json(types.convert("return", stored_now))) == (of_step if name in FALSIFIED else passed_on)
 
 

@@ -35,48 +35,6 @@ def test_the_second_function_of_a_factory_is_refused_when_it_is_called():
     assert told == ["mail", "mail"]
 
 
-def test_a_method_that_happens_once_warns_about_another_object(run_warnings):
-    class Channel:
-        def __init__(self, kind):
-            self.kind = kind
-
-        @step(name="notify", once_per="order")
-        def notify(self, order): ...
-
-    def ship(agent, kinds):
-        for kind in kinds:
-            Channel(kind).notify(7)
-
-    run(ship, ["mail", "mail"])
-    assert run_warnings() == []
-    run(ship, ["mail", "sms"])
-    assert "differs in kind" in run_warnings()[0]
-
-
-def test_a_step_that_changes_its_object_or_an_argument_gets_one_warning(run_warnings):
-    class Basket:
-        def __init__(self):
-            self.prices, self.lock = [], threading.Lock()
-
-        @step
-        def load(self, seen, unchanged):
-            self.prices.append(40)
-            seen.append(1)
-
-        @step
-        def total(self, rates):
-            return sum(self.prices)
-
-    def bill(agent):
-        for _ in range(2):
-            Basket().load([], {"a": (1, 2)})
-            Basket().total({1: b"\xff"})
-
-    run(bill)
-    (warning,) = run_warnings()
-    assert "Basket.load changed self.prices, its argument seen." in warning
-
-
 @pytest.mark.parametrize("options", [{}, {"name": "tell", "once_per": "order"}, {"limit": Limit("out", concurrency=1)}])
 def test_a_step_is_refused_outside_a_run_and_on_a_thread_that_has_left_it(options):
     @step(**options)

@@ -1,24 +1,33 @@
-"""A result comes back as the type that its function returned, with and without Pydantic, or the log says why not."""
+"""A result comes back as the type that its function returned, with and without Pydantic, or is refused."""
 
 from __future__ import annotations
 
+import decimal
 import enum
 import functools
 import sys
-from collections import Counter, defaultdict, deque
+import threading
+from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, NewType
+from datetime import UTC, date, datetime, time, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, NewType, TypedDict
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, ConfigDict, SecretStr, model_validator
+from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, SecretStr, model_validator
 
 import tallystick
-from tallystick import Invalid, PayloadRef
+from tallystick import Invalid, PayloadRef, Reason
+from tallystick._model.conversion import to_json
+from tallystick._model.shaped import decode_result, encode_result
+from tallystick.runs import own_objects
 from tallystick.runs.json_conversion import Types
 from tallystick.schemas.pydantic_models import as_model, as_state
 from tallystick.schemas.unknown_fields import keep_unknown_fields
 from tallystick.testing import run
+from tests.support.typed_values import types_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence  # noqa: F401 - an annotation in a string names it
@@ -88,7 +97,7 @@ def restored(annotation: object, value: object) -> object:
 
     function.__annotations__ = {} if annotation is None else {"return": annotation}
     types = Types(function)
-    return types.convert("return", types.result_json(value))
+    return types.convert("return", decode_result(encode_result(types.result_json(value))))
 
 
 @pytest.mark.usefixtures("_either_way")
@@ -116,74 +125,101 @@ def restored(annotation: object, value: object) -> object:
     ],
     ids=str,
 )
-def test_types_of_the_standard_library_come_back(
-    annotation: object, value: object, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_types_of_the_standard_library_come_back(annotation: object, value: object) -> None:
     assert repr(restored(annotation, value)) == repr(value)
-    assert not caplog.records
+
+
+PRICE = decimal.Decimal("19.90")
+COMMON = [
+    PRICE,
+    UUID(int=7),
+    Path("/a/b.txt"),
+    [AT, AT.replace(tzinfo=None, microsecond=500), AT.astimezone(ZoneInfo("Europe/Berlin")), AT.date(), time(3, 4)],
+    [timedelta(0), timedelta(400, 3723, 500), timedelta(hours=-1), timedelta(days=2), timedelta(seconds=60.5)],
+    {"b": [(1, (PRICE, "2"))], "a": {3}},
+    {7: "a", -1.5: "b", None: "c", False: "d", "8": "e", AT.date(): "f", (1, "a"): "g"},
+    frozenset({(2, 1), (1, 2)}),
+    [Counter("abb"), OrderedDict(b=1, a=2), defaultdict(list, {1: [PRICE]}), deque([1], maxlen=2)],
+    PayloadRef("0" * 64, 5),
+]
 
 
 @pytest.mark.usefixtures("_either_way")
-@pytest.mark.parametrize(
-    ("annotation", "value", "said"),
-    [
-        (None, Quote(1), "type Quote, which a run gets as dict"),
-        (None, {"a": [(1, 2)]}, "type tuple, which a run gets as list"),
-        (dict, {7: "fraud"}, "type int, which a run gets as str"),
-        (dict[str, int], Counter("a"), "type Counter, which a run gets as dict"),
-        ("Decimal", Quote(1), "outside `if TYPE_CHECKING`"),
-    ],
-)
-def test_the_log_names_a_type_that_does_not_come_back(
-    annotation: object, value: object, said: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    restored(annotation, value)
-    assert said in caplog.text
-    assert ("tallystick[pydantic]" in caplog.text) == (sys.modules["pydantic"] is None)
+@pytest.mark.parametrize("value", COMMON, ids=lambda value: type(value).__name__)
+def test_common_types_need_no_annotation(value: object) -> None:
+    back = restored(None, value)
+    assert (back, type(back)) == (value, type(value))
+    assert isinstance(value, frozenset) or repr(back) == repr(value)
 
 
-@pytest.mark.usefixtures("_either_way")
-def test_a_result_that_does_not_fit_a_dataclass_is_returned_as_json() -> None:
-    with pytest.warns(RuntimeWarning, match="does not fit"):
-        assert restored(Quote, {"other": 1}) == {"other": 1}
+def test_common_types_have_the_same_json_without_pydantic(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_pydantic = to_json(COMMON)
+    monkeypatch.setitem(sys.modules, "pydantic_core", None)
+    assert to_json(COMMON) == with_pydantic
 
 
-def test_the_log_names_a_value_that_json_loses_without_showing_it(caplog: pytest.LogCaptureFixture) -> None:
-    restored(Login, Login(password=SecretStr("hunter2")))
-    assert "type SecretStr, which a run gets as asterisks" in caplog.text
-    assert "hunter2" not in caplog.text
+class Listed(TypedDict):
+    id: int
+
+
+class Hiding(BaseModel):
+    details: dict[str, Any] = {}
+    discount: int = Field(0, exclude=True)
+    _is_blocked: bool = False
+    _lock: object = PrivateAttr(default_factory=threading.Lock)
+
+    def blocked(self) -> Hiding:
+        self._is_blocked = True
+        return self
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "said"),
+    ("annotation", "value"),
     [
-        (date | str, "2027-01-01", "a string that a run gets as date"),
-        (dict[str, list[date | str]], {"due": ["soon", "2027-01-01"]}, "a string that a run gets as date"),
-        (deque[int], deque([1], maxlen=2), "without its maxlen"),
-        (defaultdict[str, int], defaultdict(float), "in place of its own factory"),
-        (defaultdict[str, list[int]], defaultdict(list, a=[1]), ""),
-        (date | str, "soon", ""),
-        (date | None, "2027-01-01", ""),
-        (dict[str, date] | str, {"due": "2027-01-01"}, ""),
-        (deque[int], deque([1]), ""),
+        (Listed, {"is_refunded": True, "id": 7}),
+        (Quote, {"other": 1}),
+        (str, UUID(int=7)),
+        (date | str, "2027-01-01"),
+        (dict[str, list[date | str]], {"due": ["soon", "2027-01-01"]}),
+        (dict[str, int], Counter("a")),
+        (deque[int], deque([1], maxlen=2)),
+        (defaultdict[str, int], defaultdict(float)),
+        (Hiding, Hiding(details={"price": PRICE, "stock": {7: 3}})),
     ],
     ids=str,
 )
-def test_the_log_names_what_an_exact_annotation_still_changes(annotation, value, said, caplog) -> None:
-    restored(annotation, value)
-    assert said in caplog.text and bool(caplog.records) == bool(said)
+def test_a_result_comes_back_equal_although_its_annotation_would_change_it(annotation: object, value: object) -> None:
+    assert repr(restored(annotation, value)) == repr(value)
 
 
-def test_a_step_warns_once(caplog: pytest.LogCaptureFixture) -> None:
-    @tallystick.step
-    def estimate(cents: int) -> Any:
-        return Quote(cents)
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (None, Quote(1)),
+        (None, [Size.SMALL]),
+        (None, Point(1, Size.SMALL)),
+        (None, defaultdict(lambda: 1)),
+        ("Decimal", Quote(1)),
+        (Meeting, Quote(1)),
+        (Login, Login(password=SecretStr("hunter2"))),
+        (Hiding, Hiding(discount=30)),
+        (list[Hiding], [Hiding().blocked()]),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_any_other_result_is_stored_and_then_refused(annotation: Any, value: object) -> None:
+    types = types_of(Any if annotation is None else annotation)
+    stored = types.result_json(value)
+    with pytest.raises(Invalid) as raised:
+        types.convert("return", stored)
+    assert raised.value.reason is Reason.VALUE_LOST
+    assert "hunter2" not in str(raised.value) + repr(stored.shape)
 
-    def check(agent: object) -> object:
-        return [estimate(1), estimate(2)]
 
-    assert run(check) == [{"cents": 1}, {"cents": 2}]
-    assert ["estimate" in each.message for each in caplog.records] == [True]
+def test_the_reply_of_an_sdk_may_lose_what_it_keeps_beside_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(own_objects, "_LIBRARIES", (__file__,))
+    types, reply = Types(len, **{"return": Hiding}), Hiding(details={"a": 1}, discount=30).blocked()
+    assert types.convert("return", types.result_json(reply)).details == {"a": 1}
 
 
 def test_each_annotation_is_resolved_by_itself() -> None:

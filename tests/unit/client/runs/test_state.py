@@ -170,7 +170,7 @@ def test_what_is_not_json_is_refused_in_a_long_list() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_any_changes_of_long_lists_and_objects_are_stored_exactly(seed: int) -> None:
     rng = random.Random(seed)
-    values: list[Any] = [0, 1, True, False, 1.0, None, "", "a", b"a", (1, 2), [1], [True], {"a": 1}, {"a": 1.0}, {3: 4}]
+    values: list[Any] = [0, 1, True, False, 1.0, None, "", "a", b"a", [1, 2], [1], [True], {"a": 1}, {"a": 1.0}]
 
     def change(state: Any) -> None:
         for _ in range(rng.randint(0, 3)):

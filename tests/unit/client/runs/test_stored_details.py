@@ -65,12 +65,12 @@ class Booking(BaseModel):
     details: dict[str, Any]
 
 
-def test_a_union_keeps_its_class_although_another_field_loses_its_type():
+def test_a_union_keeps_its_class_beside_a_field_without_a_type():
     value = Booking(payments=[Payment(action=Charge(amount=5))], details={"day": date(2027, 1, 3)})
     types = types_of(Booking)
     for stored in (types.result_json(value), Shaped(to_json(value), types.shapes.shape_of(value))):
         restored = types.validate("return", stored)
-        assert (type(restored.payments[0].action), restored.details) == (Charge, {"day": "2027-01-03"})
+        assert (type(restored.payments[0].action), restored.details) == (Charge, value.details)
 
 
 class Goodwill(BaseModel):
@@ -98,10 +98,14 @@ def test_a_field_keeps_its_class_after_a_deploy_has_widened_its_union():
     assert types_of(list[after]).convert("return", stored) == [after(action=Charge(amount=5))]
 
 
-@pytest.mark.parametrize(("wanted", "is_ambiguous"), [(Refund | Charge, True), (Refund | Fine, False)])
-def test_plain_json_that_fits_two_classes_of_a_union_gets_a_warning(wanted, is_ambiguous, caplog):
-    assert types_of(wanted).convert("value", {"amount": 5}) == Refund(amount=5)
-    assert ("fits another class of its union" in caplog.text) == is_ambiguous
+def is_lost():
+    return pytest.raises(Invalid, match="VALUE_LOST")
+
+
+def test_plain_json_that_fits_two_classes_of_a_union_is_refused():
+    assert reader("a message", Refund | Fine)({"amount": 5}) == Refund(amount=5)
+    with is_lost():
+        reader("a message", Refund | Charge)({"amount": 5})
 
 
 @dataclass
@@ -113,14 +117,13 @@ class Verdict:
         return self.text.split()
 
 
-def test_an_attribute_that_is_no_field_of_its_dataclass_gets_a_warning(caplog):
-    verdict = Verdict("looks fine")
+def test_an_attribute_that_is_no_field_of_its_dataclass_is_refused():
+    verdict, types = Verdict("looks fine"), types_of(Verdict)
     assert verdict.words
-    types_of(Verdict).result_json(verdict)
-    assert not caplog.text
+    assert types.convert("return", types.result_json(verdict)) == verdict
     verdict.is_flagged = True
-    types_of(Verdict).result_json(verdict)
-    assert "type Verdict that is different" in caplog.text
+    with is_lost():
+        types.convert("return", types.result_json(verdict))
 
 
 @pytest.mark.parametrize(("is_sent", "after"), [(False, Goodwill | Debit), (True, Refund | Debit)])
@@ -139,9 +142,8 @@ def test_a_subclass_with_the_earlier_name_stands_for_a_renamed_class():
 
 
 @pytest.mark.parametrize("after", [Debit, Fine | Debit])
-def test_a_class_can_be_renamed_if_no_other_one_fits(after, caplog):
+def test_a_class_can_be_renamed_if_no_other_one_fits(after):
     assert types_of(after).convert("return", types_of(Charge).result_json(Charge(amount=5))) == Debit(amount=5)
-    assert "harmless if you have only renamed it" in caplog.text
 
 
 @pytest.mark.parametrize("after", [Refund, Refund | create_model("Charge", amount=int, reason=str)])
@@ -161,12 +163,11 @@ def test_a_result_does_not_lose_fields_together_with_its_class():
         types_of(Debit).convert("return", types_of(Goodwill).result_json(Goodwill(amount=5, note="late")))
 
 
-def test_a_stored_field_that_its_class_no_longer_has_gets_a_warning(caplog):
+def test_a_stored_field_may_be_removed_but_not_renamed():
     stored = types_of(Goodwill).result_json(Goodwill(amount=5, note="late"))
-    types_of(Goodwill).convert("return", stored)
-    assert not caplog.text
-    types_of(create_model("Goodwill", amount=int, remark=(str, ""))).convert("return", stored)
-    assert "keys that are no fields of Goodwill" in caplog.text
+    assert types_of(create_model("Goodwill", amount=int)).convert("return", stored).amount == 5
+    with pytest.raises(Invalid, match="no field of Goodwill"):
+        types_of(create_model("Goodwill", amount=int, remark=(str, ""))).convert("return", stored)
 
 
 def test_a_result_that_is_a_dict_stays_one_if_its_union_allows_that(caplog):
@@ -176,11 +177,11 @@ def test_a_result_that_is_a_dict_stays_one_if_its_union_allows_that(caplog):
     assert not caplog.text
 
 
-def test_a_sent_dict_that_loses_keys_to_a_model_in_its_union_gets_a_warning(caplog):
-    types = types_of(Charge | dict)
-    assert (types.convert("value", {"amount": 5}), caplog.text) == (Charge(amount=5), "")
-    types.convert("value", {"amount": 5, "error": "declined"})
-    assert "a dict that a run gets as Charge" in caplog.text
+def test_a_sent_dict_that_would_lose_keys_to_a_model_in_its_union_is_refused():
+    read = reader("a message", Charge | dict)
+    assert read({"amount": 5}) == Charge(amount=5)
+    with is_lost():
+        read({"amount": 5, "error": "declined"})
 
 
 Paying, Shipping = enum.Enum("Paying", "NEW FAILED"), enum.Enum("Shipping", "NEW FAILED")
@@ -230,11 +231,9 @@ def test_a_result_keeps_the_fields_of_a_subclass_in_a_model(details):
     assert types.convert("return", types.result_json(Plan(actions=actions, details=details))).actions == actions
 
 
-def test_a_sent_subclass_gets_no_defaults_in_place_of_the_fields_that_its_model_leaves_out(caplog):
-    value, types = Plan(actions={"a": [Voucher(order=1, amount=5)]}), types_of(Plan)
-    restored = types.convert("value", Shaped(to_json(value), types.shapes.shape_of(value)))
-    assert restored.actions == {"a": [Action(order=1)]}
-    assert "SerializeAsAny[Action]" in caplog.text
+def test_a_sender_refuses_a_subclass_whose_fields_its_model_leaves_out():
+    with pytest.raises(Invalid, match=r"SerializeAsAny\[Action\]"):
+        sent_shape(Plan(actions={"a": [Voucher(order=1, amount=5)]}))
 
 
 def test_the_extra_fields_of_a_model_stay_set_beside_a_subclass():
@@ -358,9 +357,9 @@ class Numbered(BaseModel):
         self.number = self.number or next(NUMBERS)
 
 
-def test_a_dict_for_a_class_that_makes_up_a_field_gets_a_warning(caplog):
-    types_of(Numbered).result_json({})
-    assert "Return an object of that type" in caplog.text
+def test_a_dict_for_a_class_that_makes_up_a_field_is_refused():
+    with is_lost():
+        types_of(Numbered).convert("return", types_of(Numbered).result_json({}))
 
 
 @pytest.mark.parametrize("value", [Fraud(3), Charge(amount=3), [Charge(amount=3)]])

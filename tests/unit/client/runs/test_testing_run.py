@@ -161,12 +161,12 @@ def test_a_result_has_the_type_of_its_annotation_at_the_first_call_too() -> None
 
     @tallystick.step
     def plain():  # type: ignore[no-untyped-def]
-        return Answer(text="a"), {1}
+        return "a", {1}
 
     def answer(agent: object) -> object:
         return typed(), plain()
 
-    assert run(answer) == (Answer(text="a"), [{"text": "a"}, [1]])
+    assert run(answer) == (Answer(text="a"), ("a", {1}))
 
 
 def test_results_that_cannot_be_stored_are_errors_of_the_program() -> None:

@@ -19,6 +19,7 @@ from tallystick import Invalid
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick.runs.json_conversion import Types
+from tests.support.typed_values import types_of
 
 
 class Colour(enum.Enum):
@@ -134,10 +135,11 @@ def test_results_come_back_as_annotated(annotation: Any, value: object) -> None:
     assert type(found) is type(value)
 
 
-def test_a_result_that_does_not_fit_its_annotation_is_returned_as_json() -> None:
-    """The side effect has happened: an exception would make it happen again."""
-    with pytest.warns(RuntimeWarning, match="does not fit"):
-        assert returned(Draft, {"other": 1}) == {"other": 1}
+def test_a_result_that_a_deploy_has_made_unfit_is_refused() -> None:
+    stored = types_of(Draft).result_json({"theText": "hi"})
+    with pytest.raises(Invalid, match="no longer fits"):
+        types_of(Order).convert("return", stored)
+    assert returned(Draft, None) is None, "a person has said that the step has happened"
     assert returned(str, None) is None
 
 

@@ -1,0 +1,208 @@
+"""A value comes back equal or is refused, and so is a change or a call that a replay would get wrong."""
+
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import pytest
+from pydantic import BaseModel, Field, PositiveInt
+
+import tallystick
+from tallystick import Invalid, Reason
+from tallystick.runs.history import RunHistory
+from tests.simulated.workflows.harness import happened, has_status, is_held, simulated, waiting_run
+
+pytestmark = pytest.mark.slow
+
+COMMON = {7: (Decimal("19.90"), {UUID(int=7)})}
+
+
+def refused(reason):
+    return pytest.raises(Invalid, check=lambda error: error.reason is reason)
+
+
+@dataclass
+class Quote:
+    cents: int
+
+
+class Discounted(BaseModel):
+    discount: int = Field(0, exclude=True)
+
+
+@tallystick.step
+async def echo(value):
+    return value
+
+
+@tallystick.workflow
+async def echoes(agent, value):
+    return [await echo(value), await agent.receive()]
+
+
+@simulated()
+async def test_common_types_need_no_annotation_anywhere(cluster, client):
+    async with client.worker(echoes):
+        run = await waiting_run(client, echoes, COMMON)
+        await client.agent("a").send(COMMON)
+        assert await run.result() == [COMMON, COMMON]
+
+
+def quoting(annotation):
+    async def quote():
+        happened.append("asked")
+        return Quote(5)
+
+    quote.__annotations__ = {"return": annotation}
+    step = tallystick.step(quote)
+
+    async def quotes(agent):
+        return (await step()).cents
+
+    return tallystick.workflow(quotes)
+
+
+@simulated()
+async def test_a_corrected_annotation_finds_the_refused_result(cluster, client):
+    async with client.worker(first := quoting(Any)):
+        run = await client.agent("a").start(first)
+        with refused(Reason.VALUE_LOST):
+            await run.result()
+    async with client.worker(quoting(Quote)):
+        await run.retry()
+        assert (await run.result(), happened) == (5, ["asked"])
+
+
+@tallystick.workflow
+async def takes(agent, text: str = "", discounted: Discounted | None = None, amount: PositiveInt = 1, other=None):
+    return text
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        ({"other": Quote(5)}, Reason.VALUE_LOST),
+        ({"discounted": Discounted(discount=30)}, Reason.VALUE_LOST),
+        ({"amount": -50}, Reason.SCHEMA_VIOLATION),
+        ({"text": 5}, Reason.SCHEMA_VIOLATION),
+    ],
+)
+@pytest.mark.parametrize("named", [takes, "takes"], ids=["function", "name"])
+@simulated()
+async def test_an_argument_must_fit_and_arrive_equal(cluster, client, named, arguments, reason):
+    async with client.worker(takes):
+        with refused(reason):
+            await (await client.agent("a").start(named, **arguments)).result()
+
+
+@simulated()
+async def test_an_annotation_can_ask_for_the_json_of_an_argument(cluster, client):
+    assert await client.agent("a").run(takes, UUID(int=7)) == str(UUID(int=7))
+
+
+def test_the_validation_of_arguments_cannot_be_turned_off():
+    with refused(Reason.INVALID_REQUEST):
+        tallystick.workflow(strict=False)
+
+
+class Customer:
+    def __init__(self, name):
+        self.name, self.lines, self._cache = name, [], []
+
+    @tallystick.step(name="greet-customer", once_per="day")
+    async def greet(self, day, *, effect_key):
+        happened.append(self.name)
+
+    @tallystick.step
+    async def balance(self, of=""):
+        self._cache.append(of)
+        happened.append(self.name)
+
+    @tallystick.step
+    async def order(self):
+        self.lines.append(30)
+
+
+@tallystick.step
+async def add_shipping(lines):
+    lines.append(30)
+
+
+@tallystick.step(identified_by=())
+async def add_reply(messages):
+    messages.append("hello")
+
+
+@tallystick.step
+async def keep_price(state):
+    state["price"] = Decimal("19.90")
+
+
+async def in_turn(*calls):
+    for call in calls:
+        await call()
+
+
+MISTAKES = {
+    "argument": (Reason.CHANGE_LOST, lambda: add_shipping([100])),
+    "argument that identifies nothing": (Reason.CHANGE_LOST, lambda: add_reply([])),
+    "object": (Reason.CHANGE_LOST, lambda: Customer("ann").order()),
+    "result": (Reason.VALUE_LOST, lambda: echo(Quote(5))),
+    "two objects": (Reason.AMBIGUOUS_CALL, lambda: in_turn(Customer("ann").balance, Customer("bob").balance)),
+    "two objects once": (
+        Reason.AMBIGUOUS_CALL,
+        lambda: in_turn(lambda: Customer("ann").greet("monday"), lambda: Customer("bob").greet("monday")),
+    ),
+}
+
+
+@tallystick.workflow
+async def makes_mistake(agent, which):
+    await agent.receive()
+    try:
+        await MISTAKES[which][1]()
+    except Invalid as error:
+        happened.append(error.reason)
+
+
+@pytest.mark.parametrize("which", MISTAKES)
+@pytest.mark.parametrize("is_old", [False, True], ids=["new", "earlier release"])
+@simulated()
+async def test_a_mistake_is_refused_or_holds_an_old_run(cluster, client, monkeypatch, which, is_old):
+    monkeypatch.setattr(RunHistory, "has_old_calls", property(lambda _: is_old, lambda *_: None), raising=False)
+    async with client.worker(makes_mistake):
+        await client.agent("a").send("go")
+        run = await client.agent("a").start(makes_mistake, which)
+        await (is_held(run) if is_old else has_status(run, "done"))
+    assert [each for each in happened if each != "ann"] == ([] if is_old else [MISTAKES[which][0]])
+
+
+@simulated()
+async def test_one_object_equal_objects_and_other_arguments_are_no_mistake(cluster, client):
+    async def serves(agent):
+        ann = Customer("ann")
+        await in_turn(ann.balance, ann.balance, lambda: Customer("bob").balance("bob"))
+        await in_turn(*[lambda: Customer("eve").greet("monday")] * 2)
+
+    await client.agent("a").run(serves)
+    assert happened == ["ann", "ann", "bob", "eve"]
+
+
+@tallystick.step(name="refund-amount", once_per="order")
+async def refund(order, cents, *, effect_key):
+    happened.append(cents)
+
+
+@tallystick.workflow
+async def refunds_order(agent, cents):
+    await refund(7, cents)
+
+
+@simulated()
+async def test_a_call_with_other_arguments_is_not_skipped_for_one_that_has_happened(cluster, client):
+    for _ in range(2):
+        await client.agent("a").run(refunds_order, 500)
+    with refused(Reason.AMBIGUOUS_CALL):
+        await client.agent("a").run(refunds_order, 900)
+    assert happened == [500]
