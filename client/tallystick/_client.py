@@ -584,11 +584,11 @@ class Client:
                 await client.answer(question, input(question.value) == "yes")
 
         Args:
-            id: The `Question`, to answer exactly that one, or its id. An id without a `tag` answers whichever question
-                has that id now, which may be a later one than the person has seen.
+            id: The `Question`, to answer exactly that one, or its id. An id without a `tag` answers only the first
+                question that has had it: among those of `agent`, or of all agents if you name none.
             value: `True` or `False`, or a JSON value that fits `Question.response_schema`.
             agent: The name of the agent that asks. You need it only if several agents use this id.
-            tag: The `Question.tag`. With it, a later question with the same id is not answered.
+            tag: The `Question.tag` of the question that the person has seen.
             cause: Why you gave this answer. This text is stored with the answer.
             idempotency_key: To repeat a call that has raised `Undecided`, pass the key from that error's `metadata`.
                 The repeated call succeeds if the question has your answer, and never answers a later question that
@@ -596,7 +596,8 @@ class Client:
 
         Raises:
             NotFound: There is no such question, or it has ended.
-            Conflict: The question has already been answered (`QUESTION_ANSWERED`).
+            Conflict: The question has already been answered (`QUESTION_ANSWERED`), or an earlier one has had its id
+                and there is no tag (`QUESTION_NEEDS_TAG`).
             Invalid: The answer doesn't fit the question, or the key doesn't come from an `Undecided` of this call.
         """
         if isinstance(id, Question):
