@@ -102,6 +102,8 @@ class Reason(enum.StrEnum):
     VALUE_LOST = "VALUE_LOST"
     CHANGE_LOST = "CHANGE_LOST"
     AMBIGUOUS_CALL = "AMBIGUOUS_CALL"
+    UNCOUNTED_USAGE = "UNCOUNTED_USAGE"
+    PAYLOAD_NOT_KEPT = "PAYLOAD_NOT_KEPT"
     SCHEMA_VIOLATION = "SCHEMA_VIOLATION"
     SCHEMA_INCOMPATIBLE = "SCHEMA_INCOMPATIBLE"
     COMPACTED = "COMPACTED"
@@ -517,6 +519,12 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.VALUE_LOST: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.CHANGE_LOST: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.AMBIGUOUS_CALL: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
+    Reason.UNCOUNTED_USAGE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
+    Reason.PAYLOAD_NOT_KEPT: ErrorRule(
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "Write the reference to the state of an agent, which keeps the payload, and share that agent's name.",
+    ),
     Reason.SCHEMA_VIOLATION: ErrorRule(
         Invalid,
         StatusCode.INVALID_ARGUMENT,
