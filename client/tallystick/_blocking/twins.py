@@ -529,11 +529,11 @@ class SyncClient:
                 client.answer(question, input(question.value) == "yes")
 
         Args:
-            id: The `Question`, to answer exactly that one, or its id. An id without a `tag` answers whichever question
-                has that id now, which may be a later one than the person has seen.
+            id: The `Question`, to answer exactly that one, or its id. An id without a `tag` answers only the first
+                question that has had it: among those of `agent`, or of all agents if you name none.
             value: `True` or `False`, or a JSON value that fits `Question.response_schema`.
             agent: The name of the agent that asks. You need it only if several agents use this id.
-            tag: The `Question.tag`. With it, a later question with the same id is not answered.
+            tag: The `Question.tag` of the question that the person has seen.
             cause: Why you gave this answer. This text is stored with the answer.
             idempotency_key: To repeat a call that has raised `Undecided`, pass the key from that error's `metadata`.
                 The repeated call succeeds if the question has your answer, and never answers a later question that
@@ -541,7 +541,8 @@ class SyncClient:
 
         Raises:
             NotFound: There is no such question, or it has ended.
-            Conflict: The question has already been answered (`QUESTION_ANSWERED`).
+            Conflict: The question has already been answered (`QUESTION_ANSWERED`), or an earlier one has had its id
+                and there is no tag (`QUESTION_NEEDS_TAG`).
             Invalid: The answer doesn't fit the question, or the key doesn't come from an `Undecided` of this call.
         """
         self._portal.run(
@@ -4285,7 +4286,7 @@ class SyncTeam:
             name: unique in the namespace.
             agents: use these agents instead of those with the prefix; at most 1000.
             contexts: cursors of shared contexts to store, by name: `{"plan": plan.cursor}`.
-            metadata: a JSON object.
+            metadata: a JSON object. It can't refer to payloads, which it wouldn't keep.
 
         Raises:
             AlreadyExists: the name is taken.

@@ -16,7 +16,7 @@ from tallystick._model import convert
 from tallystick._model.conversion import encode_object
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
-from tallystick._model.json import ObjectLike, check_text
+from tallystick._model.json import ObjectLike, check_text, decode
 from tallystick._model.log import (
     MAIN,
     Consistency,
@@ -34,6 +34,9 @@ from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Invalid, NotFound, Reason, Refused
 from tallystick.history.branches import fork_team
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, KeyedWrite, pin_in, pinned_key
+from tallystick.runs.large_results import find_payloads
+from tallystick.runs.refusals import refusal
+from tallystick.runs.scope import CURRENT
 from tallystick.schemas.compatible_versions import StateSchemas
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.teams.deletion import delete_team
@@ -79,7 +82,7 @@ class Team:
             name: unique in the namespace.
             agents: use these agents instead of those with the prefix; at most 1000.
             contexts: cursors of shared contexts to store, by name: `{"plan": plan.cursor}`.
-            metadata: a JSON object.
+            metadata: a JSON object. It can't refer to payloads, which it wouldn't keep.
 
         Raises:
             AlreadyExists: the name is taken.
@@ -88,6 +91,10 @@ class Team:
         """
         agents = tuple(agents)
         check_text(checkpoint=name, agents=" ".join(agents), contexts=" ".join(contexts or ()))
+        text = encode_object(metadata if metadata is not None else {})
+        if any(find_payloads(decode(text))):
+            error = Invalid("a team checkpoint's metadata can't keep a payload", reason=Reason.PAYLOAD_NOT_KEPT)
+            raise refusal(scope, error) if (scope := CURRENT.get()) else error
         request = team_pb2.TakeTeamCheckpointRequest(
             namespace=self._namespace,
             name=name,
@@ -100,7 +107,7 @@ class Team:
                 team_pb2.TeamContext(name=context, cursor=cursor.message())
                 for context, cursor in sorted((contexts or {}).items())
             ],
-            metadata=encode_object(metadata if metadata is not None else {}),
+            metadata=text,
             idempotency_key=self._calls.key(idempotency_key),
             actor=self._actor,
         )

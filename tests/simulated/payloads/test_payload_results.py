@@ -14,6 +14,7 @@ from tallystick import (
     Agent,
     Client,
     Happened,
+    Invalid,
     JSONLike,
     NotFound,
     PayloadProgress,
@@ -191,4 +192,21 @@ def test_put_and_got_while_nodes_are_killed() -> None:
                 await cluster.wait_equal()
 
     with SimCluster(nodes=3, seed=9) as cluster:
+        cluster.run(scenario)
+
+
+def test_a_reference_is_refused_where_it_would_not_keep_its_payload() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect() as client, client.context("plan") as plan:
+            ref = await client.payloads.put(b"report")
+            await client.agent("team/a").update({"report": ref})
+            for value in (ref, dict(ref), {"files": [dict(ref)]}):
+                with pytest.raises(Invalid) as in_context:
+                    plan.map("files")["report"] = value
+                with pytest.raises(Invalid) as in_checkpoint:
+                    await client.team("team/").checkpoint("c", metadata={"report": value})
+                assert in_context.value.reason is in_checkpoint.value.reason is Reason.PAYLOAD_NOT_KEPT
+            assert "report" not in plan.map("files")
+
+    with SimCluster(nodes=1, seed=6, contexts=True) as cluster:
         cluster.run(scenario)

@@ -18,6 +18,8 @@ from typing import Final, NoReturn, TypeAlias
 
 import pycrdt
 
+from tallystick._model.json import PAYLOAD, PayloadRef
+from tallystick.contexts.views.edit_record import refused
 from tallystick.errors import Invalid, Reason
 
 Value: TypeAlias = "dict[str, Value] | list[Value] | str | int | float | bool | bytes | None"
@@ -50,7 +52,7 @@ def normalise(value: ValueLike, path: str, *, inside: int = 0) -> Value:
         inside: number of lists or dicts that the view wraps around it.
 
     Raises:
-        Invalid: `INVALID_VALUE`, `TOO_DEEP` or `TOO_LARGE`, with the `path`.
+        Invalid: `INVALID_VALUE`, `PAYLOAD_NOT_KEPT`, `TOO_DEEP` or `TOO_LARGE`, with the `path`.
     """
     return _ValueNormalizer().plain(value, path, inside)
 
@@ -133,6 +135,9 @@ class _ValueNormalizer:
         if isinstance(value, bytes | bytearray):
             self._take(len(value), path)
             return bytes(value)
+        if isinstance(value, PayloadRef) or (isinstance(value, dict) and isinstance(value.get(PAYLOAD), str)):
+            text = f"a context doesn't keep a payload from being removed, so it can't refer to one, at {path[:200]}"
+            raise refused(Invalid(text, reason=Reason.PAYLOAD_NOT_KEPT, metadata={"path": path[:200]}))
         if not isinstance(value, dict | list | tuple):
             _refuse(f"a value of type {type(value).__qualname__} cannot be stored in a context", path)
         return self._inside(value, path, depth)
