@@ -111,6 +111,26 @@ async def test_edits_through_different_nodes_take_turns(cluster, client):
     assert sorted(number for numbers in drawn for number in numbers) == [*range(1, 13)]
 
 
+@tallystick.workflow
+async def add_findings(agent):
+    for number in range(10):
+        await agent.edit_context("plan", add_finding, key=str(number))
+
+
+@pytest.mark.parametrize("findings", [1, 7])
+@simulated(nodes=3, contexts=True)
+async def test_each_edit_happens_once_if_the_leader_dies_with_the_turns(cluster, client, findings):
+    async with cluster.connect() as one, cluster.connect() as other:
+        runs = asyncio.gather(one.agent("ann").run(add_findings), other.agent("bob").run(add_findings))
+        while len(happened) < findings:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        cluster.kill(leader := await cluster.wait_for_leader())
+        await runs
+    await cluster.start(leader)
+    await cluster.sleep(30)
+    assert await content(client) == {"findings": ["disk"] * 20, "dollars": 100}
+
+
 @pytest.mark.parametrize("was_sent", [False, True])
 @pytest.mark.parametrize("is_node_down", [False, True])
 @simulated(nodes=3, contexts=True)

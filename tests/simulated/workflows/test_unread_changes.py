@@ -8,6 +8,8 @@ import pytest
 
 import tallystick
 from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.held_runs import deploy
+from tests.simulated.workflows.test_refusals import begun_by_earlier_release, refused_by
 
 pytestmark = pytest.mark.slow
 
@@ -118,3 +120,20 @@ async def test_a_rewrite_keeps_what_another_has_added_and_own_edits_count_as_see
             plan.text("draft").append("To Rome.\n")
         await client.agent("ann").send("go on")
         assert await run.result() == {"draft": "Ship the parcel.\nTo Rome.\n", "steps": []}
+
+
+def change_a_copy(plan):
+    plan.map("doc")["tags"] = []
+    plan.map("doc")["tags"].append("late")
+
+
+@simulated(contexts=True)
+async def test_a_refusal_in_the_function_holds_a_run_of_an_earlier_release(cluster, client, monkeypatch):
+    run = await begun_by_earlier_release(client, monkeypatch)
+
+    async def body(agent):
+        await refused_by(lambda: agent.edit_context("plan", change_a_copy))(agent)
+
+    (info,) = await deploy(client, body, run)
+    assert info.divergence.code == "refused"
+    assert await client.stored_context("plan").to_json() == {}
