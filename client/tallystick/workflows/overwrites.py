@@ -135,7 +135,7 @@ class _Write:
 
 
 class ContextReads:
-    """What the code of one execution has last read from each context. `contexts/unread_changes.py` compares with it.
+    """What the code of one execution has last read from each context. `EditRecord` compares with it.
 
     Attributes:
         own_values: the digests of the values that the run's edits have set, or None until an edit needs them.
