@@ -2284,15 +2284,16 @@ class SyncAgent:
     def edit_context(self, name: str, function: Callable[[Draft], object], /, *, key: str = "") -> Any:
         """In a workflow, edit a shared context exactly once, and return the function's result as JSON.
 
-        The call returns once a majority of the nodes has the edit. It creates the context if there is none. An edit is
-        no lock, so runs on two workers can both pass a check in the function. Use `claim` to give something to one run.
+        The call returns once a majority of the nodes has the edit. It creates the context if there is none.
 
-        If the run has read the context, and the function then replaces a value that someone else has changed since,
-        the run gets a warning. That covers the keys of a map, a register, and a whole text or list. It isn't checked
-        after a `wait_for` on the context or an edit that has a result. If the function has read that root itself, the
-        run gets a warning only if the nodes find that another edit has changed the value at the same time, also on a
-        board. One of the two is then lost, so keep a total in a counter, to which all workers can add. Two runs can
-        also take the same item from a list, without a warning, so hand out work with a board and `claim`.
+        The edits that runs make to one context take turns, so the function sees all earlier ones, and a check in it
+        still holds when its change is stored. Edits through `Client.context` don't wait for a turn, and merge with it.
+        So does an edit that was interrupted while a node that may have it is out of reach. If a worker dies in its
+        turn, the others wait for up to 10 seconds.
+
+        The function can't replace a value that someone else has changed since the run's last `read_context`, unless it
+        reads that value itself. That covers the keys of a map, a register, and a whole text or list. It isn't checked
+        after a `wait_for` on the context or an edit that has a result.
 
         Example:
             agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))
@@ -2310,6 +2311,8 @@ class SyncAgent:
         Raises:
             Invalid: The call is not made in a workflow of this agent or lacks a needed key, the function changes a
                 captured variable, or the edit is larger than 1 MiB.
+            Conflict: The edit would undo a change that the run hasn't seen (`MERGE_CONFLICT`), or would open a task
+                whose claim is finished (`TASK_CLAIMED`). Nothing was changed.
             NotFound: The context was deleted after this run had begun to use it.
             Undecided: The edit was interrupted, and the nodes can no longer find out whether they have it.
         """
