@@ -18,6 +18,14 @@ def set_key(plan, text):
     plan.map("doc")["summary"] = text
 
 
+def set_field(plan, text):
+    plan.board("tasks").set("t1", status=text)
+
+
+def extend_field(plan, text):
+    plan.board("tasks").set("t1", note=plan.board("tasks").get("t1", {}).get("note", "") + text)
+
+
 def set_own_key(plan, text):
     plan.map("doc")[text] = text
 
@@ -83,13 +91,13 @@ async def is_refused(client, how, *, has_other_writer=True, **options):
 
 
 @pytest.mark.parametrize("has_other_writer", [True, False])
-@pytest.mark.parametrize("how", [set_key, set_register, reset_register, set_text, refill_list])
+@pytest.mark.parametrize("how", [set_key, set_field, set_register, reset_register, set_text, refill_list])
 @simulated(contexts=True)
 async def test_replacing_the_change_of_another_is_refused(cluster, client, how, has_other_writer):
     assert await is_refused(client, how, has_other_writer=has_other_writer) == has_other_writer
 
 
-@pytest.mark.parametrize("how", [set_own_key, append_to_list, extend_key, extend_text])
+@pytest.mark.parametrize("how", [set_own_key, append_to_list, extend_key, extend_field, extend_text])
 @simulated(contexts=True)
 async def test_an_edit_that_keeps_that_change_is_made(cluster, client, how):
     assert not await is_refused(client, how)

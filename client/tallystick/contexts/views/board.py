@@ -9,12 +9,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from functools import partial
 from typing import Final, cast
 
 from tallystick._rpc.repeating import if_undecided
 from tallystick.contexts.views.claims import Claim, Claims, check_task
-from tallystick.contexts.views.edit_record import RECORD
+from tallystick.contexts.views.edit_record import RECORD, changing, was_read
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
 from tallystick.contexts.views.read_only import read_only
 from tallystick.contexts.views.root import MapRoot, ReplicaAccess, View, leave_mark, read_items
@@ -54,6 +55,8 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         fields = self._fields(task)
         if not fields:
             raise KeyError(task)
+        for field in fields:
+            was_read(self._name, None, f"{task}/{field}")
         return read_only(fields)
 
     def __contains__(self, task: object) -> bool:
@@ -78,7 +81,8 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
 
     def tasks(self, *, status: str | None = None) -> dict[str, dict[str, Value]]:
         """Return all tasks with their fields, sorted by name; only those with this status, if given."""
-        return {task: read_only(each) for task, each in self._tasks().items() if status in (None, each.get("status"))}
+        tasks = was_read(self._name, self._tasks()).items()
+        return {task: read_only(each) for task, each in tasks if status in (None, each.get("status"))}
 
     def add(self, task: str, **fields: ValueLike) -> None:
         """Add a task with these fields, in one edit. Its status is `open` unless given.
@@ -100,6 +104,7 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
             return
         if plain.get(f"{task}/status") == OPEN and (record := RECORD.get()):
             record.opened[self._name].add(task)
+        self._replacing(plain)
         is_bare = "status" not in fields and not self._keys(task)
         with self._edit(sets=plain) as root:
             if is_bare:
@@ -113,6 +118,7 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         keys = [key for key in known if not fields or key.partition("/")[2] in fields]
         if not keys:
             return
+        self._replacing(keys)
         with self._edit() as root:
             for key in keys:
                 del root[key]
@@ -176,6 +182,13 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         if self._claims is None:
             self._claims = self._make_claims(self._name)
         return self._claims
+
+    def _replacing(self, keys: Iterable[str]) -> None:
+        for key in keys if RECORD.get() else ():
+            changing(self._name, key, partial(self._field, *key.split("/", 1)))
+
+    def _field(self, task: str, field: str) -> Value:
+        return self._fields(task).get(field)
 
     def _mark(self, what: str, task: str) -> None:
         """Record what this edit means for the whole task, so that the nodes can find overlaps."""

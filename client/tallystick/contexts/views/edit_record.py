@@ -92,7 +92,11 @@ class EditRecord:
         root = (self._content or {}).get(place[0])
         if place[1] is None:
             return root
-        return root.get(place[1]) if isinstance(root, dict) else None
+        if not isinstance(root, dict):
+            return None
+        task, _, field = place[1].partition("/")
+        fields = root.get(task) if place[1] not in root else None  # A board shows its keys in two levels.
+        return fields.get(field) if isinstance(fields, dict) else root.get(place[1])
 
     def _digest(self, place: _Place, value: object) -> str:
         return digest_of([self._context, *place, cast("JSON", value)])
