@@ -11,8 +11,6 @@ from tallystick._util.caller_thread import running_loop
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.identity import function_in
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.workflows.execution import execution_of
 
@@ -20,10 +18,6 @@ _SHARED_KEY: Final = (
     "an agent reads the effect_key of the step or tool that runs it, so its effects would share one key. Give "
     "the agent its own TallystickDurability(), or call it with run_agent or run_graph. In a hook or an output "
     "function, put the effect into a step"
-)
-_READ_AGAIN: Final = (
-    "{} reads its effect_key more than once, and gets the same key each time. If it has several effects, a service "
-    "would drop all but the first. In that case, give each effect a step, or add its item to the key"
 )
 
 
@@ -102,8 +96,6 @@ class CurrentRun:
         scope.report_key()
         if (execution := execution_of(scope)) and execution.restore.concerns_run and not scope.run.has_ended:
             scope.run.loop.call_soon_threadsafe(execution.restore.key_is_taken, scope.inside)
-        if scope.has_read_key:
-            warn_once(_READ_AGAIN.format(function_in(scope.inside) or "a step"))
         scope.has_read_key = True
         scope.failures.count_work()  # In an `except` block, the key may be that of a fallback.
         return scope.run.replay.keys.key_of(scope)

@@ -1483,8 +1483,8 @@ class SyncAgent:
         The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
         again, and `Outbox.reconcile` then decides what happens to the offline ones.
 
-        In a workflow, an outbox isn't safe even in a step, because a crash repeats the step and its entries. Return the
-        data from the step, and write them with `append`.
+        A workflow can't use an outbox even in a step, because a crash or a partition repeats the step and its entries.
+        Return the data from the step, and write them with `append`.
 
         Args:
             path: the outbox file, which outlives the process. Use one for each log, in one process at a time.
@@ -1802,6 +1802,7 @@ class SyncAgent:
             Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
             Invalid: the effect happened, but its result is not JSON or too large. The step fails with the error type
                 `ResultNotStored`, and is repeated only if a look-up function says that the effect did not happen.
+                With `KEY_REUSED`, this object has already called the completed step with other arguments.
             Refused: the change was refused. The step is completed.
             StaleOwner: another client holds the lease.
         """
@@ -1905,7 +1906,7 @@ class SyncAgent:
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
 
-        The threads of an ordinary pool are outside the run, so their calls are not steps.
+        The threads of an ordinary pool are outside the run, so a step there is refused.
 
         A blocking workflow is suspended if all tasks only wait, while it waits for their futures or for the end of the
         pool. The end of the `with` block and `shutdown` then raise `Suspended`, as `result` does.
@@ -2575,9 +2576,8 @@ class SyncAgent:
         Within the block, this object can write, and no run of the agent begins a step. If this program dies, the run
         continues after 10 s.
 
-        Writes that the run makes outside steps wait during the pause. Streams, transactions and outboxes don't wait, so
-        use them only inside steps. If this program freezes for 10 s, the run or a waiting worker takes the lease, and
-        later writes in the block raise `StaleOwner`.
+        Writes that a workflow makes outside steps wait during the pause. If this program freezes for 10 s, the run or a
+        waiting worker takes the lease, and later writes in the block raise `StaleOwner`.
 
         Example:
             with agent.pause():

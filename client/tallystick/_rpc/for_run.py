@@ -19,7 +19,6 @@ class Writer:
 
     Attributes:
         unchecked: what it has done that no node can refuse for it, each with whether a warning has said so.
-        on_release: is set once the run is suspended, and gets the arguments of `warn_if_suspended`.
     """
 
     calls: Calls
@@ -27,7 +26,6 @@ class Writer:
     token: str
     has_lost_lease: Callable[[], bool]
     unchecked: dict[str, bool] = field(default_factory=dict)
-    on_release: Callable[[str, str], None] | None = None
 
     def warn_of_unchecked(self) -> None:
         """Warn once of each kind of write that may outlast the erasure of the run."""
@@ -49,12 +47,6 @@ def for_run(calls: Calls, namespace: str) -> str:
     writer = WRITER.get()
     is_own = writer and writer.namespace == namespace and calls.endpoints.overlap(writer.calls.endpoints)
     return writer.token if writer and is_own else ""
-
-
-def warn_if_suspended(what: str, remedy: str) -> None:
-    """Warn if the calling code releases something only because its run is being unwound after a suspension."""
-    if (writer := WRITER.get()) and writer.on_release:
-        writer.on_release(what, remedy)
 
 
 def record_unchecked(what: str) -> None:

@@ -72,6 +72,7 @@ from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step, warn_of_wait
+from tallystick.runs.disguised_inputs import check_options
 from tallystick.runs.identity import LABEL_CHARS
 from tallystick.runs.json_conversion import reader
 from tallystick.runs.large_results import looks_like_reference
@@ -80,15 +81,15 @@ from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limits.limit_block import LimitBlock
 from tallystick.runs.named_steps import watch_step
 from tallystick.runs.pause import Pause, PauseLeases
-from tallystick.runs.pitfalls import check_options, used_outbox_in_workflow
 from tallystick.runs.questions import Questions
 from tallystick.runs.races.first import first
 from tallystick.runs.refusals import refuse
-from tallystick.runs.scope import CURRENT, record_use
+from tallystick.runs.scope import CURRENT
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.runs.steps import StepChange, StepOperations, StepRequests, Steps
 from tallystick.runs.threads import RunExecutor
 from tallystick.runs.turn import OnOpen, Turn
+from tallystick.runs.unrecorded import check_in_step, refuse_repeated
 from tallystick.schemas.compatible_versions import check_comparable
 from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.pydantic_models import Model, ModelInstance, TypedSnapshot, as_model, as_state
@@ -109,6 +110,7 @@ if TYPE_CHECKING:
     from tallystick.contexts.run_replica import Draft
 
 DEFAULT_TAIL: Final = 100
+_ENDS_AT_WAITS: Final = "A wait would also end it. Hold it within one step, or use agent.claim or agent.limit"
 
 
 class Agent:
@@ -238,8 +240,6 @@ class Agent:
         """
         request = reads.request_at(self._ref, checkpoint, seq, time, at_turn=at_turn)
         at = request.WhichOneof("at")
-        if at != "seq":  # The state at a seq is the same in every execution of a run.
-            record_use(self.namespace, self._name, self._branch)
         request.tail_limit = tail
         read = self._paged(consistency, timeout_s)
         if path or paths is not None or last is not None:
@@ -746,8 +746,8 @@ class Agent:
         The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
         again, and `Outbox.reconcile` then decides what happens to the offline ones.
 
-        In a workflow, an outbox isn't safe even in a step, because a crash repeats the step and its entries. Return the
-        data from the step, and write them with `append`.
+        A workflow can't use an outbox even in a step, because a crash or a partition repeats the step and its entries.
+        Return the data from the step, and write them with `append`.
 
         Args:
             path: the outbox file, which outlives the process. Use one for each log, in one process at a time.
@@ -757,8 +757,9 @@ class Agent:
                 waits for them.
             assume_new: if the file is new and no majority answers, start with the state `{}` instead of failing.
         """
-        if execution := current_execution():
-            used_outbox_in_workflow(execution.run.workflow)
+        if (scope := CURRENT.get()) and scope.run.workflow:
+            refuse_repeated(scope, "an outbox", "Return its data from a step, and write them with agent.append")
+        check_in_step("an outbox")
         return Outbox(
             self._log_client(),
             path,
@@ -1082,6 +1083,7 @@ class Agent:
             Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
             Invalid: the effect happened, but its result is not JSON or too large. The step fails with the error type
                 `ResultNotStored`, and is repeated only if a look-up function says that the effect did not happen.
+                With `KEY_REUSED`, this object has already called the completed step with other arguments.
             Refused: the change was refused. The step is completed.
             StaleOwner: another client holds the lease.
         """
@@ -1090,7 +1092,7 @@ class Agent:
             call, name, loaded = await watch_step(scope, key, self._steps, name)
         loaded = loaded or self._steps.loaded(name)
         if loaded is not None:
-            self._arguments.check(name, args, stacklevel=2)
+            self._arguments.check(name, args)
             if looks_like_reference(loaded):
                 loaded = await self._steps.whole(loaded, timeout_s=timeout_s)
             return await self._steps.results.restored(loaded, timeout_s)
@@ -1103,7 +1105,7 @@ class Agent:
         if has_run:
             self._arguments.record(name, args)
         else:
-            self._arguments.check(name, args, stacklevel=2)
+            self._arguments.check(name, args)
         return await self._steps.results.restored(result, timeout_s)
 
     @overload
@@ -1184,7 +1186,7 @@ class Agent:
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
 
-        The threads of an ordinary pool are outside the run, so their calls are not steps.
+        The threads of an ordinary pool are outside the run, so a step there is refused.
 
         A blocking workflow is suspended if all tasks only wait, while it waits for their futures or for the end of the
         pool. The end of the `with` block and `shutdown` then raise `Suspended`, as `result` does.
@@ -1733,9 +1735,8 @@ class Agent:
         Within the block, this object can write, and no run of the agent begins a step. If this program dies, the run
         continues after 10 s.
 
-        Writes that the run makes outside steps wait during the pause. Streams, transactions and outboxes don't wait, so
-        use them only inside steps. If this program freezes for 10 s, the run or a waiting worker takes the lease, and
-        later writes in the block raise `StaleOwner`.
+        Writes that a workflow makes outside steps wait during the pause. If this program freezes for 10 s, the run or a
+        waiting worker takes the lease, and later writes in the block raise `StaleOwner`.
 
         Example:
             async with agent.pause():
@@ -1748,6 +1749,7 @@ class Agent:
             Conflict: `LEASE_HELD`, they took longer, or a program holds the lease outside a run.
             Invalid: this object runs the agent, or holds its lease.
         """
+        check_in_step("a pause", _ENDS_AT_WAITS, only_workflows=True)
         return Pause(PauseLeases(self._calls, self._ref, self._actor), self._fence, wait_s)
 
     # Leases
@@ -1785,6 +1787,7 @@ class Agent:
             Undecided: The lease may have been acquired. If so, it expires after `ttl_s`.
         """
         check_text(holder=holder or "")
+        check_in_step("a lease", _ENDS_AT_WAITS, only_workflows=True)
         return Lease(
             self._calls.leases,
             self._ref,

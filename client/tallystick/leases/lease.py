@@ -25,7 +25,6 @@ from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Answer, Calls
 from tallystick._rpc.environment import SystemEnvironment
-from tallystick._rpc.for_run import warn_if_suspended
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
@@ -118,8 +117,6 @@ class Lease:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None and self.is_held:
-            warn_if_suspended("a lease", "Hold the lease within one step, or use agent.claim, which belongs to the run")
         try:
             await self._calls.background.settle(self._ref.agent)  # a cancelled step or turn ends under this lease
         finally:

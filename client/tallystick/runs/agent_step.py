@@ -8,13 +8,11 @@ from __future__ import annotations
 import hashlib
 import inspect
 import logging
-import warnings
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple, TypeAlias, cast
 
-from tallystick._inspection.stacks import callers
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.shaped import decode_result, encode_result
 from tallystick._model.step_names import readable_name
@@ -51,8 +49,6 @@ _COLLECT: Final = "collect its values in the effect, and return them as a list"
 
 REMEMBERED_STEPS: Final = 10_000
 """Maximum number of steps whose arguments an `Agent` object remembers."""
-
-_SHOWN_CHARS: Final = 80
 
 logger = logging.getLogger(__name__)
 
@@ -183,9 +179,9 @@ async def _resolve_started(steps: Steps, begun: BegunStep, policy: StepPolicy) -
 
 
 async def _complete_found(steps: Steps, step: Step, found: Happened, policy: StepPolicy) -> Happened:
-    refusal = await _complete(steps, step, found.result, policy)
-    if refusal is not None:
-        raise refusal
+    refused = await _complete(steps, step, found.result, policy)
+    if refused is not None:
+        raise refused
     return found
 
 
@@ -205,19 +201,19 @@ async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepP
         raise
     try:
         text = steps.results.text(result)
-        refusal = await _complete(steps, step, result, policy)
+        refused = await _complete(steps, step, result, policy)
     except Refused as error:
         await _record_failure(steps, step, error, policy, not_stored(step.name, error))
         raise
-    if refusal is not None:
-        raise refusal
+    if refused is not None:
+        raise refused
     return text  # The result passes through JSON, so a resumed program gets an equal one.
 
 
-def not_stored(name: str, refusal: Refused) -> StepError:
+def not_stored(name: str, refused: Refused) -> StepError:
     """Return the failure of a step whose result was refused, and add a note to the refusal."""
-    refusal.add_note(f"the side effect of step {name!r} happened, but its result cannot be stored")
-    return StepError(RESULT_NOT_STORED, f"the side effect happened, but its result cannot be stored: {refusal}")
+    refused.add_note(f"the side effect of step {name!r} happened, but its result cannot be stored")
+    return StepError(RESULT_NOT_STORED, f"the side effect happened, but its result cannot be stored: {refused}")
 
 
 @contextmanager
@@ -314,58 +310,37 @@ def _failed_error(step: Step) -> Conflict:
 
 
 class StepArguments:
-    """Warns about a completed step that is called again with other arguments, since each should have its own name.
+    """Refuses a completed step that is called again with other arguments, since each needs its own name.
 
     It knows the calls of one `Agent` object. A later run of the program may pass others.
     """
 
     def __init__(self, redact: Callable[[bytes], bytes] = bytes) -> None:
         self._redact = redact
-        self._known: dict[str, _Arguments] = {}
+        self._known: dict[str, bytes] = {}
 
     def record(self, name: str, args: tuple[object, ...]) -> None:
         """Record the arguments with which a step ran."""
         if len(self._known) < REMEMBERED_STEPS or name in self._known:
-            self._known[name] = _summarize(args, self._redact)
+            self._known[name] = self._digest(args)
 
-    def check(self, name: str, args: tuple[object, ...], stacklevel: int) -> None:
-        """Warn if a step that is completed had other arguments. Those that are not JSON are not compared."""
-        before = self._known.get(name)
-        if before is None:
-            if len(self._known) < REMEMBERED_STEPS:  # hot path when an agent resumes
-                self._known[name] = _summarize(args, self._redact) if args else _NO_ARGUMENTS
-            return
-        now = _summarize(args, self._redact)
-        if before != now and before.digest and now.digest:
-            warnings.warn(
-                f"step {name!r} was completed with the arguments {before.shown}, and a call with {now.shown} returns "
-                "its result: to run both, give each a name of its own",
-                RuntimeWarning,
-                stacklevel=stacklevel + 1 + _recording_frames(stacklevel),
+    def check(self, name: str, args: tuple[object, ...]) -> None:
+        """Raise `Invalid` if a completed step had other arguments. Those that are not JSON are not compared."""
+        if (before := self._known.get(name)) is None:
+            self.record(name, args)
+        elif before and self._digest(args) not in (before, b""):
+            from tallystick.runs.refusals import refusal  # It needs the log of a run, which needs this module.
+
+            error = Invalid(
+                f"step {name!r} was completed with other arguments, so this call would get that call's result",
+                reason=Reason.KEY_REUSED,
+                metadata={"step": name},
+                advice="If both calls are to happen, give each a name of its own.",
             )
+            raise refusal(scope, error) if (scope := CURRENT.get()) else error
 
-
-def _recording_frames(stacklevel: int) -> int:
-    """Return 1 if the frame that `check` would blame belongs to the test kit, which records the call; else 0."""
-    module, _ = next(callers(stacklevel + 1), ("", ""))
-    return int(module == "tallystick.testing.recorded_client")
-
-
-class _Arguments(NamedTuple):
-    """Digest and first part of arguments as JSON text; both are empty if they are not JSON."""
-
-    digest: bytes
-    shown: str
-
-
-_NO_ARGUMENTS: Final = _Arguments(hashlib.sha256(b"[]").digest(), "[]")
-
-
-def _summarize(args: tuple[object, ...], redact: Callable[[bytes], bytes]) -> _Arguments:
-    if not args:
-        return _NO_ARGUMENTS
-    try:
-        text = redact(encode(cast("JSONLike", args)))
-    except Invalid:
-        return _Arguments(b"", "")
-    return _Arguments(hashlib.sha256(text).digest(), text[:_SHOWN_CHARS].decode(errors="ignore"))
+    def _digest(self, args: tuple[object, ...]) -> bytes:
+        try:
+            return hashlib.sha256(self._redact(encode(cast("JSONLike", args)))).digest() if args else b"[]"
+        except Invalid:
+            return b""

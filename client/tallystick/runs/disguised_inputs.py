@@ -1,15 +1,21 @@
 """Find the steps whose calls look different in the code, but have the same name and arguments in a run.
 
-Stored names can't change while runs are open, so a run can only warn of these or refuse them.
+Stored names can't change while runs are open, so a run refuses these.
 """
 
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable, Sized
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from tallystick._inspection.closures import captured
+from tallystick._util.signatures import signature
+from tallystick.errors import Invalid
+from tallystick.runs.current import CURRENT
+from tallystick.runs.refusals import refusal
 from tallystick.runs.step_function import StepCall
 
 _PLAIN: Final = (str, bytes, int, float, bool, list, tuple, dict)
@@ -29,6 +35,20 @@ def disguised_input(call: StepCall) -> str:
     if kinds and kinds <= {*_VARIADIC} and any(map(inspect.isfunction, captured(inspect.unwrap(function)).values())):
         return "it has the name of a decorator's inner function. Use functools.wraps there, or give the step a name"
     return ""
+
+
+def check_options(method: str, function: Callable[..., object], args: Sized, **is_given: bool) -> None:
+    """Raise `Invalid` if a method has taken a keyword as its option, although the function has that parameter too."""
+    for name in filter(is_given.get, is_given):
+        with suppress(TypeError, ValueError):  # Not every callable has a signature.
+            if name in [*signature(function).parameters][1 + len(args) :]:
+                error = Invalid(
+                    f"`{name}` is an option of agent.{method}, so the parameter of that name in "
+                    f"{getattr(function, '__name__', 'the function')} wouldn't get this value. Rename the parameter, "
+                    "or pass it by position",
+                    metadata={"field": name},
+                )
+                raise refusal(scope, error) if (scope := CURRENT.get()) else error
 
 
 def _is_taken_for_owner(call: StepCall, name: str) -> bool:

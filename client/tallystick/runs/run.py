@@ -10,13 +10,14 @@ from functools import partial
 from typing import Final, cast
 from weakref import WeakKeyDictionary, WeakSet
 
+from tallystick._frameworks import graph_task
 from tallystick._inspection.closures import has_other_closure
 from tallystick._inspection.tasks import Survey
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._rpc.forks import forked_error
 from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
@@ -41,12 +42,21 @@ from tallystick.runs.once_per import OnceSteps
 from tallystick.runs.origin import argument_digests
 from tallystick.runs.own_objects import is_same_object
 from tallystick.runs.questions import CheckType
-from tallystick.runs.refusals import refusal
+from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.runs.threads import HAS_LIMITED_STEPS, POOL_TASK, AwaitedThread, PoolTask, ThreadCancels
+
+_CLOSURES: Final = (
+    "is called twice in parallel with equal arguments, but with other captured values. Those don't identify a call, so "
+    "a replay could swap the results. Pass the value that differs as an argument"
+)
+_IN_GRAPH: Final = (
+    "is called in a graph with a checkpointer. When the graph continues, it skips its finished nodes, so this call "
+    "could get the result of an earlier equal one. Run the graph with run_graph of tallystick.integrations.langgraph"
+)
 
 
 class Run:
@@ -181,10 +191,7 @@ class Run:
         if step.takes_state and caller.scope.has_state:
             raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
         if problem := disguised_input(step_call):
-            text = f"step {step.label} may get the result of another call, since {problem}"
-            if self.workflow:
-                raise Invalid(text, metadata={"step": step.label})
-            self.warn(text)
+            await refuse(caller.scope, _ambiguous(step.label, f"may get the result of another call, since {problem}"))
 
         async def make(call: Call) -> JSON:
             async with self._holding_state(call, step) if step.takes_state else nullcontext():
@@ -226,11 +233,11 @@ class Run:
 
     @contextmanager
     def _comparing_closures(self, call: Call, function: object) -> Iterator[None]:
-        """Warn if an equal call is running whose function has captured other values."""
+        """Refuse a call if an equal one is running whose function has captured other values."""
         key = call.digest
         running = self._running.setdefault(key, [])
         if running and has_other_closure(running[-1], function):
-            pitfalls.closures_may_swap(call.label)
+            raise refusal(call.caller.scope, _ambiguous(call.label, _CLOSURES))
         running.append(function)
         try:
             yield
@@ -262,8 +269,8 @@ class Run:
             first = self._receivers.setdefault(caller.scope, {}).setdefault(call.digest, receiver)
             if not is_same_object(first, receiver):
                 raise refusal(caller.scope, step_call.for_two_objects())
-        if step.takes_key and not CURRENT.is_narrowed:
-            pitfalls.check_effect_in_graph(step.label)
+        if step.takes_key and not CURRENT.is_narrowed and (task := graph_task()) and task.thread_id is not None:
+            raise refusal(caller.scope, _ambiguous(step.label, _IN_GRAPH))  # Only a checkpointer gives it a thread.
         arguments = step_call.given
         if step.identified_by is None:
             is_write = self.workflow and step.takes_state
@@ -405,6 +412,10 @@ class Run:
         """Raise `RuntimeError` if the run has ended, as in a thread or task that it left behind."""
         if self.has_ended:
             raise RuntimeError("the run has ended: wait for its threads and tasks before its function returns")
+
+
+def _ambiguous(label: str, why: str) -> Invalid:
+    return Invalid(f"step {label} {why}", reason=Reason.AMBIGUOUS_CALL, metadata={"step": label})
 
 
 async def recorded(

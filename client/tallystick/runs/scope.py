@@ -441,7 +441,3 @@ class ResultOrder:
             if not released.done():
                 released.set_result(None)
             self._start()
-
-
-def record_use(namespace: str, agent: str, branch: str) -> None:
-    """Do nothing, since a replay is held if a read has changed its way."""

@@ -26,7 +26,6 @@ from tallystick.runs.common_types import types_in, with_types
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
 from tallystick.runs.identity import STEP_LABELS, check_label, function_name, once_name, stored_label
-from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.losses import Allowed, first_loss
 from tallystick.runs.own_objects import is_of_library
@@ -369,9 +368,7 @@ class StepCall:
         step, given, fields = self.step, self.given, self._public_fields()
         if self.is_restored or not (step.identified_by is None or step.takes_key):
             given = step.as_json(self.arguments, None)
-        variables = CapturedVariables([step.function])
         yield
-        variables.warn_if_changed(f"step {step.label}")
         changed = [
             name for name, before in given.items() if isinstance(before, dict | list) and self._differs(name, before)
         ]

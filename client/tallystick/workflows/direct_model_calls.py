@@ -1,7 +1,7 @@
-"""Notice that code calls a framework's model without an adapter, so that each replay would call it again.
+"""Refuse code that calls a framework's model without an adapter, so that each replay would call it again.
 
 Each framework that the program has imported is watched through its hooks. Pydantic AI shows only the first agent that
-starts.
+starts, and only afterwards, so its run gets a warning instead.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, Final
 from tallystick._util.context_variables import setting
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.scope import Scope
+from tallystick.runs.unrecorded import refuse_repeated
 from tallystick.workflows.suspension import Suspension
 
 LANGCHAIN: Final = "LangChain"
@@ -33,7 +34,7 @@ _HANDLER: Final[ContextVar[object]] = ContextVar("tallystick_langchain_handler",
 
 
 class DirectModelCalls:
-    """Gives a run a warning if its workflow calls a model outside steps and adapters.
+    """Watches whether a workflow calls a model outside steps and adapters.
 
     Attributes:
         captured: what Pydantic AI's `capture_run_conversation` has yielded, until an agent has started in it.
@@ -47,7 +48,7 @@ class DirectModelCalls:
     def watching(self) -> Iterator[None]:
         """Watch the tasks and threads that the block starts."""
         capture: Any = getattr(sys.modules.get("pydantic_ai"), "capture_run_conversation", nullcontext)
-        with capture() as self.captured, reporting_models(_warn_if_direct):
+        with capture() as self.captured, reporting_models(_refuse_if_direct):
             yield
 
     def check_captured(self, scope: Scope) -> None:
@@ -55,19 +56,23 @@ class DirectModelCalls:
         if self.captured and (conversation := self.captured.conversation) is not None:
             self.captured, new = None, conversation.messages[conversation.new_message_index :]
             if not self._suspension.calls and any(each.kind == "response" for each in new):
-                scope.run.replay.notes.warn(_warning(scope, PYDANTIC_AI))
+                scope.run.replay.notes.warn(_warning(scope))
 
 
-def _warn_if_direct(framework: str) -> None:
+def _refuse_if_direct(framework: str) -> None:
     """Take a model call of the running code."""
     if (scope := CURRENT.get()) and scope.run.workflow and not (scope.inside or FRAMEWORK_LOOPS.get()):
-        scope.run.warn(_warning(scope, framework))
+        refuse_repeated(
+            scope,
+            f"a call of a model of {framework} without an adapter",
+            f"{REMEDIES[framework]}, or move it into a step",
+        )
 
 
-def _warning(scope: Scope, framework: str) -> str:
+def _warning(scope: Scope) -> str:
     return (
-        f"workflow {scope.run.workflow} calls a model of {framework} without an adapter, so a replay can repeat that "
-        f"call and its tools, unless they are steps. {REMEDIES[framework]}, or move the call into a step"
+        f"workflow {scope.run.workflow} calls a model of {PYDANTIC_AI} without an adapter, so a replay can repeat that "
+        f"call and its tools, unless they are steps. {REMEDIES[PYDANTIC_AI]}, or move the call into a step"
     )
 
 
@@ -88,7 +93,13 @@ def _langchain_handler() -> object:
             _ON_CALL.get()(LANGCHAIN)
 
     import_module("langchain_core.tracers.context").register_configure_hook(_HANDLER, inheritable=True)
-    members = {"run_inline": True, "ignore_chain": True, "ignore_chat_model": True, "on_llm_end": on_llm_end}
+    members = {
+        "run_inline": True,
+        "raise_error": True,
+        "ignore_chain": True,
+        "ignore_chat_model": True,
+        "on_llm_end": on_llm_end,
+    }
     return type("DirectModelCalls", (import_module("langchain_core.callbacks").BaseCallbackHandler,), members)()
 
 

@@ -32,7 +32,7 @@ from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import DIVERGED
-from tallystick.runs.pitfalls import released_by_suspension, warn_once
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
 from tallystick.runs.refusals import refuse
@@ -43,7 +43,6 @@ from tallystick.runs.run import Run, recorded
 from tallystick.runs.scope import CURRENT, WAKE_ITERATIONS, Scope
 from tallystick.runs.step_function import Unfreezing
 from tallystick.runs.stored_errors import stored_error
-from tallystick.runs.threads import watching_threads
 from tallystick.runs.tracebacks import stored_traceback
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.v1 import workflow_pb2
@@ -202,7 +201,7 @@ class Execution:
             watcher.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
         try:
             renewed = self._agent_log.fence.renewed_in_step
-            with suppress(Suspended), self.suspension.reaching_store(), watching_threads(), renewed(WORKFLOW):
+            with suppress(Suspended), self.suspension.reaching_store(), renewed(WORKFLOW):
                 await self._load()
                 status, result = await self._run_code()
                 if self.cancellation.is_wanted:
@@ -509,7 +508,6 @@ class Execution:
         async with self.gate.write():
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
         self._writer.token = ""
-        self._writer.on_release = partial(released_by_suspension, self._workflow.name)
 
     @asynccontextmanager
     async def _storing_question(self, question: Question) -> AsyncGenerator[None]:

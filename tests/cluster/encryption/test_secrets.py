@@ -173,13 +173,6 @@ async def test_errors_and_refused_changes_of_steps(client, secret, folder):
     assert await agent.get_state() == {"same": True}
 
 
-async def test_a_warning_about_arguments_has_no_secret(client, secret):
-    agent = client.agent("a")
-    await agent.step("s", len, secret)
-    with pytest.warns(RuntimeWarning, match="env:CRM_KEY"):
-        await agent.step("s", len, "other")
-
-
 async def test_an_outbox_has_none_on_its_disk(client, secret, tmp_path):
     async with client.agent("a").outbox(tmp_path / "a.outbox") as box:
         await box.go_offline()

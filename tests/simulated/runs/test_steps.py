@@ -283,13 +283,12 @@ def test_an_effect_that_cannot_run_is_refused_before_the_step_starts() -> None:
     run(scenario)
 
 
-def test_a_completed_step_warns_about_other_arguments() -> None:
+def test_a_completed_step_refuses_other_arguments() -> None:
     async def scenario(agent: Agent, effects: Effects) -> None:
         await agent.step("copy", effects, "a.txt")
         await agent.step("copy", effects, "a.txt")
-        with pytest.warns(RuntimeWarning, match=r"'copy'.*a\.txt.*b\.txt") as caught:
+        with pytest.raises(Invalid, match=Reason.KEY_REUSED):
             await agent.step("copy", effects, "b.txt")
-        assert caught[0].filename == __file__
         await agent.step("odd", effects, object())
         await agent.step("odd", effects, object())
         assert effects.happened[0] == "a.txt" and len(effects.happened) == 2

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 import tallystick
@@ -23,7 +21,6 @@ from tests.simulated.workflows.versions import (
     raises,
     receives,
     seq,
-    sleeps,
 )
 
 pytestmark = pytest.mark.slow
@@ -99,33 +96,3 @@ async def test_a_retried_run_that_waits_for_its_permit_is_cancelled_there(cluste
         await client.agent("holder").send("leave")
         await has_status(run, "cancelled")
     assert "pay 7 old" not in happened
-
-
-async def takes_lease(agent):
-    async with agent.client.agent("shop").lease(wait_s=1000):
-        pass
-
-
-@simulated()
-async def test_a_replay_waits_for_a_lease_on_the_way_to_its_cleanup(cluster, client):
-    code.body = seq(takes_lease, BOOKED)
-    async with client.worker(changing):
-        run = await waiting_run(client, changing)
-        async with client.agent("shop").lease():
-            await run.cancel()
-            await cluster.sleep(90)
-        await has_status(run, "cancelled")
-    assert happened == ["release"]
-
-
-@pytest.mark.parametrize("sleep_s", [0, 5])
-@simulated()
-async def test_a_first_wait_for_a_lease_is_cancelled_at_once(cluster, client, sleep_s):
-    code.body = seq(sleeps(sleep_s), takes_lease, BOOKED)
-    async with client.agent("shop").lease(), client.worker(changing):
-        run = await client.agent("a").start(changing)
-        await cluster.sleep(10)
-        await run.cancel()
-        async with asyncio.timeout(15):
-            await has_status(run, "cancelled")
-    assert happened == []

@@ -1,12 +1,10 @@
 """A step's object and its captured variables don't identify a call, and a replay doesn't repeat changes to them."""
 
-from functools import cached_property, partial
+from functools import partial
 
 import pytest
-from pydantic import BaseModel
 
 import tallystick
-from tallystick.runs.implicit_inputs import CapturedVariables
 from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, is_held, prompt, sent, simulated, waiting_run
 
@@ -90,11 +88,10 @@ async def test_so_is_one_that_gains_an_edit_which_differs_only_deep_in_an_object
 
 
 class Counter:
-    calls = 0
+    _calls = 0
 
     @tallystick.step
     async def pay(self, *, effect_key):
-        self.calls += 1
         happened.append("paid")
 
 
@@ -104,6 +101,7 @@ async def counts(agent):
     for _ in range(2):
         for _ in range(3):
             await counter.pay()
+            counter._calls += 1
         await agent.sleep(60)
 
 
@@ -111,51 +109,6 @@ async def counts(agent):
 async def test_a_counter_in_the_object_holds_no_run(cluster, client):
     await client.agent("a").run(counts)
     assert happened == ["paid"] * 6
-
-
-@tallystick.workflow
-async def shops(agent, how):
-    cart, total = {"items": ["tea"]}, 0
-
-    @tallystick.step
-    async def add():
-        nonlocal total
-        if how == "cart":
-            cart["items"].append("book")
-        elif how == "total":
-            total += 5
-        return await agent.get_state()
-
-    await add()
-
-
-@pytest.mark.parametrize("how", ["cart", "total", "nothing"])
-@simulated()
-async def test_the_worker_logs_that_a_step_has_changed_a_captured_variable(cluster, client, caplog, how):
-    await client.agent("a").run(shops, how)
-    logged = [each.message.split(" has changed")[0] for each in caplog.records if "captured variable" in each.message]
-    assert logged == [f"the captured variable {how}"] * (how != "nothing")
-
-
-class Model(BaseModel):
-    name: str = "small"
-
-    @cached_property
-    def settings(self):
-        return {"name": self.name}
-
-
-@pytest.mark.parametrize("is_changed", [False, True])
-def test_a_cached_property_of_a_captured_model_is_no_change(caplog, is_changed):
-    model = Model()
-
-    def use():
-        model.name = "large" if is_changed else model.settings["name"]
-
-    variables = CapturedVariables([use])
-    use()
-    variables.warn_if_changed("a step")
-    assert ("the captured variable model has changed" in caplog.text) == is_changed
 
 
 async def fare(cls):
@@ -199,11 +152,12 @@ async def call_one(_agent, key):
 calls_one = tallystick.workflow(call_one)
 
 
+@pytest.mark.parametrize("function", [calls_one, call_one])
 @pytest.mark.parametrize("problem", DISGUISED)
 @simulated()
-async def test_a_step_whose_calls_look_alike_is_refused(cluster, client, problem):
+async def test_a_step_whose_calls_look_alike_is_refused(cluster, client, problem, function):
     with pytest.raises(tallystick.Invalid, match=problem):
-        await client.agent("a").run(calls_one, problem)
+        await client.agent("a").run(function, problem)
 
 
 @pytest.mark.parametrize("key", CLEAR)
@@ -233,11 +187,11 @@ async def grant(_agent, ttl_s=86400, timezone="UTC"):
 
 
 @simulated()
-async def test_an_option_that_hides_a_parameter_gives_a_warning(cluster, client, caplog):
+async def test_an_option_that_hides_a_parameter_is_refused(cluster, client):
     agent = client.agent("a")
     assert await agent.run(grant, 60, ttl_s=30) == 60
-    assert "is an option" not in caplog.text
-    await agent.run(grant, ttl_s=60)
-    await agent.schedule("daily", grant, cron="0 3 * * *", timezone="Asia/Tokyo")
-    assert "`ttl_s` is an option of agent.run" in caplog.text
-    assert "`timezone` is an option of agent.schedule" in caplog.text
+    with pytest.raises(tallystick.Invalid) as of_run:
+        await agent.run(grant, ttl_s=60)
+    with pytest.raises(tallystick.Invalid) as of_schedule:
+        await agent.schedule("daily", grant, cron="0 3 * * *", timezone="Asia/Tokyo")
+    assert [each.value.metadata["field"] for each in (of_run, of_schedule)] == ["ttl_s", "timezone"]

@@ -216,13 +216,11 @@ async def look_up_balances(agent, customers, is_parallel, is_argument):
 
 
 @simulated()
-async def test_only_parallel_closures_that_nothing_tells_apart_get_a_warning(cluster, client, caplog):
+async def test_only_parallel_closures_that_nothing_tells_apart_are_refused(cluster, client):
     for arguments in (("ab", False, False), ("ab", True, True), ("aa", True, False)):
         await client.agent("a").run(look_up_balances, *arguments)
-    assert pitfalls(caplog) == []
-    await client.agent("a").run(look_up_balances, "ab", is_parallel=True, is_argument=False)
-    (warning,) = pitfalls(caplog)
-    assert "as an argument" in warning
+    with pytest.raises(tallystick.Invalid, match=tallystick.Reason.AMBIGUOUS_CALL):
+        await client.agent("a").run(look_up_balances, "ab", is_parallel=True, is_argument=False)
 
 
 @tallystick.step(attempts=1)

@@ -92,6 +92,50 @@ async def test_a_step_of_either_kind_may_write(cluster, client, function, what):
     assert [await client.agent("ann").run(function, what, each) for each in ("step", "named step")] == ["written"] * 2
 
 
+async def claim(client, _folder):
+    async with client.context("plan") as plan, await plan.board("tasks").claim("t1"):
+        pass
+
+
+async def enter(block):
+    async with block:
+        pass
+
+
+HOLDS = {
+    "lease": lambda client, _folder: enter(client.agent("lock").lease()),
+    "pause": lambda client, _folder: enter(client.agent("lock").pause()),
+    "claim": claim,
+    "outbox": lambda client, folder: enter(client.agent("lock").outbox(f"{folder}/outbox")),
+}
+
+
+async def hold(agent, what, in_step, folder):
+    async def block():
+        await HOLDS[what](agent.client, folder)
+
+    try:
+        await (tallystick.step(block) if in_step else block)()
+    except tallystick.Invalid as error:
+        assert error.reason is Reason.NOT_RECORDED  # noqa: PT017 - the run's own handler
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("function", "in_step", "allowed"),
+    [
+        (holding := tallystick.workflow(name="unrecorded-hold")(hold), False, []),
+        (holding, True, ["lease", "pause", "claim"]),
+        (hold, False, ["lease", "pause", "claim"]),
+        (hold, True, [*HOLDS]),
+    ],
+)
+@simulated(contexts=True)
+async def test_a_workflow_holds_nothing_that_a_wait_would_end(cluster, client, tmp_path, function, in_step, allowed):
+    assert [each for each in HOLDS if await client.agent("ann").run(function, each, in_step, str(tmp_path))] == allowed
+
+
 @tallystick.workflow
 async def reads_and_waits(agent):
     state = await agent.client.agent("ledger").get_state()
@@ -101,7 +145,7 @@ async def reads_and_waits(agent):
 
 @simulated(contexts=True)
 async def test_reads_are_free(cluster, client):
-    assert await client.agent("ann").run(reads_and_waits) == [{}, {}]
+    assert await client.agent("ann").run(reads_and_waits) == ({}, {})
 
 
 @tallystick.workflow

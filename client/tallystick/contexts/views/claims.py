@@ -31,7 +31,6 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import pointer
 from tallystick._model.log import Operation
 from tallystick._rpc.cancellation import Background
-from tallystick._rpc.for_run import warn_if_suspended
 from tallystick._rpc.repeating import AS_IT_IS, if_undecided
 from tallystick.contexts.views.values import SAFE_INT, check_text
 from tallystick.errors import Conflict, Invalid, Reason, StaleOwner
@@ -87,8 +86,6 @@ class Claim:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None and self.is_held:
-            warn_if_suspended("the claim of a task", "Use agent.claim, which belongs to the run")
         await self.release()
 
     def __repr__(self) -> str:
