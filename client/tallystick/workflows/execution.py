@@ -26,7 +26,7 @@ from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, Stal
 from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
-from tallystick.runs.asking import Asking
+from tallystick.runs.asking import Asking, WaitForAnswer
 from tallystick.runs.call import Call
 from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
@@ -97,7 +97,7 @@ class UnderTest(NamedTuple):
         on_executed: is called after each execution, in the thread of its worker.
     """
 
-    answer: Callable[[Call, Question, float | None], Awaitable[JSON]]
+    answer: WaitForAnswer
     errors: dict[tuple[str, str], Exception]
     results: dict[tuple[str, str], object]
     on_executed: Callable[[], object] = lambda: None
