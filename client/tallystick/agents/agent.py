@@ -1464,8 +1464,8 @@ class Agent:
         turn, the others wait for up to 10 seconds.
 
         The function can't replace a value that someone else has changed since the run's last `read_context`, unless it
-        reads that value itself. That covers the keys of a map, a register, and a whole text or list. It isn't checked
-        after a `wait_for` on the context or an edit that has a result.
+        reads that value itself. That covers the keys of a map, the fields of a task, a register, and a whole text or
+        list. It isn't checked after a `wait_for` on the context or an edit that has a result.
 
         Example:
             await agent.edit_context("plan", lambda plan: plan.list("findings").append("the disk is full"))
