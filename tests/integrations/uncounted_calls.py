@@ -1,4 +1,4 @@
-"""Tests of the warning about an agent without its adapter, for each pair of the installed frameworks."""
+"""Tests of an agent without its adapter, for each pair of the installed frameworks."""
 
 import asyncio
 from contextlib import nullcontext
@@ -123,10 +123,14 @@ class UncountedCalls:
         return warnings
 
     @pytest.mark.long(keep=2)
-    @pytest.mark.parametrize(("budget", "model_calls"), [(BUDGET, {}), ({}, {"limit": MODELS})])
-    def test_a_subagent_without_its_adapter_gets_one_warning(self, inner, budget, model_calls):
+    def test_under_a_limit_a_subagent_without_its_adapter_gets_one_warning(self, inner):
         ask, adapter = SUBAGENTS[inner]
-        assert [adapter in each for each in self._warnings(inner, ask, budget, model_calls)] == [True]
+        assert [adapter in each for each in self._warnings(inner, ask, {}, {"limit": MODELS})] == [True]
+
+    @pytest.mark.long(keep=2)
+    def test_under_a_budget_it_is_refused(self, inner):
+        with pytest.raises(Exception, match="UNCOUNTED_USAGE"):  # The framework may wrap it.
+            self._warnings(inner, SUBAGENTS[inner][0], BUDGET, {})
 
     @pytest.mark.long(keep=3)
     @pytest.mark.parametrize("why", ["adapter", "usage", "usage in a step", "permit", "no budget"])
@@ -158,10 +162,11 @@ class UncountedCalls:
 
     @pytest.mark.long(keep=2)
     @pytest.mark.parametrize("counted_by", ["nothing", "usage", "adapter"])
-    def test_under_a_budget_a_step_gets_a_warning_if_nothing_counts_its_agent(self, inner, counted_by):
+    def test_under_a_budget_a_step_is_refused_if_nothing_counts_its_agent(self, inner, counted_by):
         async def body():
             await report_cost()
             await consult(inner, counted_by)
 
-        warnings = warnings_of(body, {"input_tokens": 1000})
-        assert any("consult has called a model" in each for each in warnings) == (counted_by == "nothing")
+        refused = pytest.raises(tallystick.TallystickError, match="UNCOUNTED_USAGE")
+        with refused if counted_by == "nothing" else nullcontext():
+            warnings_of(body, {"input_tokens": 1000})

@@ -1,4 +1,4 @@
-"""Checks a budget before it is sent to the nodes, which enforce it, and words the warnings about what it misses."""
+"""Checks a budget before it is sent to the nodes, which enforce it, and says what it can't count."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.json import dumps
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 
 if TYPE_CHECKING:
     from tallystick.v1 import workflow_pb2
@@ -35,16 +35,17 @@ def budget_warnings(run: workflow_pb2.RunInfo) -> list[str]:
     ]
 
 
-def uncounted_warnings(step: str, reported: Collection[str], budgeted: Iterable[str]) -> list[str]:
-    """Return a warning for each budget of dollars or tokens that has missed the model calls of a step."""
-    if not any(name.endswith("tokens") for name in reported):
-        return []
-    return [
-        f"step {step} has reported tokens but no {name!r}, so the budget for that figure hasn't counted the step. Pass "
-        "that figure to tallystick.usage too, as 0 if there was none"
-        for name in budgeted
-        if (name == "dollars" or name.endswith("tokens")) and name not in reported
-    ]
+def uncounted(step: str, reported: Collection[str], budgeted: Iterable[str]) -> Invalid | None:
+    """Return the refusal of a step whose model calls a budget of dollars or tokens has missed, or None."""
+    missing = [name for name in budgeted if (name == "dollars" or name.endswith("tokens")) and name not in reported]
+    if not (missing and any(name.endswith("tokens") for name in reported)):
+        return None
+    return Invalid(
+        f"step {step} has reported tokens but no {missing[0]!r}, so the budget for that figure can't count it",
+        reason=Reason.UNCOUNTED_USAGE,
+        metadata={"field": "budget"},
+        advice=f"Report it in that step too, as in `tallystick.usage(reply.usage, {missing[0]}=...)`, even if it is 0.",
+    )
 
 
 def _is_amount(amount: object) -> bool:

@@ -78,8 +78,8 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
     A graph stores the begin of a model call while it sends the request, so a kill during that write gives none either.
 
     A budget counts only the figures that it names. If it names `dollars` or tokens, and a step reports other tokens but
-    not that figure, the run gets a warning. So it does if a step runs a framework's agent without its adapter, and
-    reports nothing. A framework's adapter reports `total_tokens` only if a budget names it.
+    not that figure, the step fails with `UNCOUNTED_USAGE`. So it does if it runs a framework's agent without its
+    adapter, and reports nothing. A framework's adapter reports `total_tokens` only if a budget names it.
 
     Each run in a chain of successors has the sums of all the runs after it. If you delete an agent in the middle,
     earlier runs that have ended keep their sums, but may miss what is used from then on.

@@ -45,6 +45,7 @@ class LateSpending:
 
     def admit(self, scope: Scope, label: str) -> None:
         """Let an attempt begin, or raise `QuotaExceeded` if its step has no reports left."""
+        self._output.check_countable(scope)
         if self._output.is_over_budget:
             if self._count(label) >= _REPORTS:
                 raise self._refusal(label)

@@ -11,14 +11,15 @@ import orjson
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
 from tallystick.runs.log import AgentLog
+from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import Scope
 from tallystick.secrets.streams import TextStream
 from tallystick.v1.workflow_pb2 import OUTPUT_KIND_RESET, OUTPUT_KIND_VALUE, OutputEvent, OutputKind, RunInfo
-from tallystick.workflows.budgets import uncounted_warnings
+from tallystick.workflows.budgets import uncounted
 from tallystick.workflows.output import Output, check_value
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import steps_name
@@ -47,6 +48,8 @@ class StepOutput:
         """For each attempt that has called `usage`, whether it has passed any figure."""
         self._reported: WeakKeyDictionary[Scope, set[str]] = WeakKeyDictionary()
         """Under a budget, the figures of each attempt at an outermost step, including those of the calls in it."""
+        self._uncountable: dict[str, set[str]] = {}
+        """The figures of each step function that the budget couldn't count."""
         self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
         self._streams: WeakKeyDictionary[Scope, TextStream] = WeakKeyDictionary()
         self._streaming = threading.RLock()
@@ -106,6 +109,12 @@ class StepOutput:
         """Whether a budget has cancelled the run."""
         return self._output.is_over_budget
 
+    def check_countable(self, scope: Scope) -> None:
+        """Refuse a step again before it spends more, since code that catches the refusal would escape its budget."""
+        step = function_in(scope.inside) if self._uncountable else ""
+        if error := step and uncounted(step, self._uncountable.get(step, ()), self._stored.budgeted):
+            raise error
+
     def begin_attempt(self, scope: Scope, assumed: int) -> None:
         """Number the attempt at a step, after `assumed` others if none is known, and withdraw the output of those."""
         earlier = self.attempts.get(scope.inside, assumed)
@@ -148,11 +157,17 @@ class StepOutput:
             raise Invalid(
                 "a step has passed no figure to tallystick.usage, so the budget of its run can't count it. If its "
                 "model streams, ask for the counts, as with include_usage. If it was free, report a figure of 0",
+                reason=Reason.UNCOUNTED_USAGE,
                 metadata={"field": "budget"},
             )
         if reported := self._reported.pop(scope, None):
-            for warning in uncounted_warnings(function_in(scope.inside), reported, self._stored.budgeted):
-                scope.run.replay.notes.warn(warning)
+            step = function_in(scope.inside)
+            if error := uncounted(step, reported, self._stored.budgeted):
+                try:
+                    await refuse(scope, error)
+                except Invalid:  # A held run gets no error.
+                    self._uncountable[step] = reported
+                    raise
         self._completed.add(scope.inside)
 
     async def flush_all(self) -> None:

@@ -1,4 +1,4 @@
-"""Warn if a step, tool, hook or graph runs an agent without its adapter, so that a budget or limit misses its calls."""
+"""Notice that a step, tool, hook or graph runs an agent without its adapter, whose calls a budget or limit misses."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from typing import Any, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._util.context_variables import setting
+from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.refusals import refusal
 from tallystick.runs.scope import Scope
 from tallystick.workflows.direct_model_calls import PYDANTIC_AI, REMEDIES, reporting_models
 
@@ -34,7 +36,7 @@ class _Watch:
 
 @contextmanager
 def watching_calls(scope: Scope, label: str, *, has_budget: bool, has_limit: bool = False) -> Iterator[None]:
-    """Warn if the block succeeds after such calls, unless it reports usage or, without a budget, takes a permit."""
+    """Refuse a block that has made such calls under a budget and reports no usage. Under a limit, only warn."""
     if not (has_budget or has_limit):
         yield
         return
@@ -53,6 +55,8 @@ def watching_calls(scope: Scope, label: str, *, has_budget: bool, has_limit: boo
             f"{label} has called a model of {name} without an adapter, so limits and budgets don't count that call. "
             f"{REMEDIES[name]}, or report its cost with tallystick.usage"
         )
+        if has_budget:
+            raise refusal(scope, Invalid(warning, reason=Reason.UNCOUNTED_USAGE, metadata={"field": "budget"}))
         warn_once(warning)
         if scope.run.workflow and not scope.run.has_ended:
             scope.run.replay.notes.add_warning(digest_of(["uncounted", label, name]), warning)

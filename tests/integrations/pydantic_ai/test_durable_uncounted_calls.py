@@ -1,4 +1,6 @@
-"""The warning about subagents without an adapter."""
+"""Subagents without an adapter."""
+
+from contextlib import nullcontext
 
 import pytest
 from pydantic_ai import Agent, capture_run_messages
@@ -33,7 +35,8 @@ def test_an_agent_in_a_hook_or_validator_needs_its_adapter_too(is_validator, is_
             await bot.run("hi")
         assert [each.kind for each in messages] == ["request", "response"]
 
-    assert ["a hook or validator" in each for each in warnings_of(body, BUDGET)] == [True] * (not is_durable)
+    with nullcontext() if is_durable else pytest.raises(tallystick.Invalid, match="UNCOUNTED_USAGE"):
+        assert not warnings_of(body, BUDGET)
 
 
 @pytest.mark.slow

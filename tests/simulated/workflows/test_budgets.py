@@ -553,7 +553,7 @@ async def mixed_reports(agent, figures):
 
 
 @pytest.mark.parametrize(
-    ("budgeted", "figures", "warns"),
+    ("budgeted", "figures", "is_refused"),
     [
         ("dollars", {"completion_tokens": 5}, True),
         ("output_tokens", {"completion_tokens": 5}, True),
@@ -563,9 +563,25 @@ async def mixed_reports(agent, figures):
     ],
 )
 @simulated()
-async def test_a_step_whose_tokens_the_budget_misses_gets_a_warning(cluster, client, budgeted, figures, warns):
-    async with client.worker(mixed_reports):
-        run = await client.agent("a").start(mixed_reports.with_options(budget={budgeted: 100}), figures)
-        await run.result()
-    expected = f"model_call has reported tokens but no {budgeted!r}"
-    assert [expected in each for each in (await run.info()).warnings] == [True] * warns
+async def test_a_step_whose_tokens_the_budget_misses_is_refused(cluster, client, budgeted, figures, is_refused):
+    with pytest.raises(tallystick.Invalid, match="UNCOUNTED_USAGE") if is_refused else nullcontext():
+        await client.agent("a").run(mixed_reports.with_options(budget={budgeted: 100}), figures)
+
+
+@tallystick.step
+async def unpriced_call(number):
+    happened.append(number)
+    tallystick.usage(prompt_tokens=1)
+
+
+@tallystick.workflow(budget={"dollars": 1})
+async def ignores_errors(agent):
+    for number in range(3):
+        with suppress(tallystick.Invalid):
+            await unpriced_call(number)
+
+
+@simulated()
+async def test_code_that_catches_that_refusal_spends_no_more(cluster, client):
+    await client.agent("a").run(ignores_errors)
+    assert happened == [0]

@@ -92,3 +92,15 @@ async def test_a_person_can_give_an_earlier_run_the_error(cluster, client, monke
     await client.agent("a").send("go on")
     await run.resolve("repeat")
     assert await result_of(client, run) == "refused"
+
+
+async def saves_unread():
+    await tallystick.current_run().agent.save({"balance": 0})
+
+
+@simulated()
+async def test_an_earlier_run_is_held_at_a_refused_save(cluster, client, monkeypatch):
+    run = await begun_by_earlier_release(client, monkeypatch)
+    await client.agent("a").update({"balance": 70})
+    (info,) = await deploy(client, refused_by(saves_unread), run)
+    assert (info.divergence.code, await client.agent("a").get_state()) == ("refused", {"balance": 70})
