@@ -77,6 +77,8 @@ class Reason(enum.StrEnum):
     QUESTION_NEEDS_TAG = "QUESTION_NEEDS_TAG"
     RUN_NOT_FOUND = "RUN_NOT_FOUND"
     RUN_CONFLICT = "RUN_CONFLICT"
+    RUN_SHARED = "RUN_SHARED"
+    RUN_OUTDATED = "RUN_OUTDATED"
     RUN_CIRCLE = "RUN_CIRCLE"
     SHARED_THREAD = "SHARED_THREAD"
     CHANGED_DEPENDENCIES = "CHANGED_DEPENDENCIES"
@@ -442,6 +444,12 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     ),
     Reason.RUN_CONFLICT: ErrorRule(
         Conflict, StatusCode.ABORTED, "Read the status of the run; `tallystick run show` prints it."
+    ),
+    Reason.RUN_SHARED: ErrorRule(
+        Conflict, StatusCode.ABORTED, "Use `start` for a run of your own, or wait for the run that the metadata name."
+    ),
+    Reason.RUN_OUTDATED: ErrorRule(
+        Conflict, StatusCode.ABORTED, "Use `start` for a new run, or `retry` the failed run that the metadata name."
     ),
     Reason.RUN_CIRCLE: ErrorRule(
         Conflict, StatusCode.ABORTED, "Start the other run on another agent, or return without waiting for its result."

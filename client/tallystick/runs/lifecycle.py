@@ -370,11 +370,12 @@ class Runs:
         if other := other_class(stored, own, Types(function).classes(signature(function).parameters)):
             raise lookalike_run(self._agent.name, function_name(function), other)
         if replaced_marks(stored, own):
-            logger.warning(
-                "the unfinished run of %s was begun with an argument that has the same JSON but another class. If you "
-                "haven't only renamed that class, this call gets the results of another one, so %s",
-                function_name(function),
-                ADD_FIELD,
+            raise Conflict(
+                f"agent {self._agent.name!r} has an unfinished run of {function_name(function)} for an argument with "
+                "the same JSON but another class, so this call would get the results of that run",
+                reason=Reason.RUN_CONFLICT,
+                advice="If you have renamed the class, finish that run under its earlier name. Otherwise pass "
+                f"resume=False to begin a new run, or {ADD_FIELD}.",
             )
         if loses_content(values):
             pitfalls.continued_with_hidden_content(function_name(function))

@@ -1,4 +1,4 @@
-"""Retries a run's failed children together with that run, and notices if its code starts one of them again."""
+"""Retries a run's failed children together with that run."""
 
 from __future__ import annotations
 
@@ -24,23 +24,12 @@ class FailedChildren:
         self._errors: dict[tuple[str, str], Exception | None] = {}
         self._unawaited: dict[tuple[str, str], None] = {}
         self._to_retry: dict[tuple[str, str], int] = {}
-        self._last_for_work: dict[str, tuple[str, str]] = {}
         self.unlisted_until_ms = 0
         """0.3.0 didn't list the children to retry. They are those that had failed by then and are awaited again."""
 
-    def was_started(self, agent: str, run_id: str, work: str) -> None:
-        """Record a child, which the code may await later. `work` is the digest of its agent, workflow and arguments."""
+    def was_started(self, agent: str, run_id: str) -> None:
+        """Record a child, which the code may await later."""
         self._unawaited[agent, run_id] = None
-        self._last_for_work[work] = agent, run_id
-
-    async def is_restart(self, work: str, run_id: str) -> bool:
-        """Return whether the code has got an error in place of the result of another child for the same work."""
-        earlier = self._last_for_work.get(work)
-        if earlier is None or earlier[1] == run_id or self._errors.get(earlier) is None:
-            return False
-        # `Agent.results` raises one error for all its runs, and a child that has never begun has had no effect.
-        [run] = [each async for each in self._store.get_many([earlier])]
-        return bool(run and run.started_unix_ms and run.status != workflow_pb2.RUN_STATUS_DONE)
 
     @contextmanager
     def awaiting(self, agent: str, run_id: str) -> Iterator[None]:

@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Any, Final, Literal, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
-from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, Key, check_text, key_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import with_shape, without_shape
@@ -25,6 +24,7 @@ from tallystick.runs.identity import RESULT
 from tallystick.runs.json_conversion import Types, sent_shape
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.refusals import refuse
 from tallystick.runs.run import recorded
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import common_pb2, permit_pb2, workflow_pb2
@@ -434,7 +434,7 @@ class RunHandle[ResultT]:
 
 async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> tuple[str, str]:
     """Store a run and return its agent and id. A calling run starts it once, and a workflow becomes its parent."""
-    execution, given_id = current_execution(), request.id
+    execution, caller, given_id = current_execution(), CURRENT.get(), request.id
     if execution is not None and execution.store.is_same(store):
         request.parent.agent, request.parent.id = execution.agent[1], execution.id
     else:
@@ -445,33 +445,24 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
             "not its child: no cancel or retry reaches it, and its usage isn't added"
         )
 
-    work = digest_of([request.agent.agent, request.workflow, arguments.identity]) if execution is not None else ""
-
     async def write(key: str) -> JSON:
         request.id = given_id or key[-20:] or store.calls.runtime.new_key()[-20:]
         # The run's cancel may be stored already. It then covers this child, unless the code is cleaning up after it.
         is_before_cancel = execution is not None and not execution.cancellation.is_delivered
         request.inherits_cancel = is_before_cancel and request.HasField("parent")
-        if execution is not None and await execution.children.is_restart(work, request.id):
-            execution.run.warn(
-                f"this run starts {request.workflow} again with the same arguments, after it has got no result from "
-                "the first child. The new one has its own effect keys, so check whether an effect has happened twice. "
-                "To continue a failed child with its stored results, call retry() on its handle instead"
-            )
-        started = await store.start(request, arguments)
-        is_old = started.run.parent != request.parent and STATUSES[started.run.status].has_ended
-        if is_old and execution is not None and execution.recurs:
-            execution.run.warn(
-                f"this recurring run has started {request.workflow} with the id of a run that has ended, so nothing "
-                "new runs. If it is new work, pass no id, or one that includes a date, such as current_run().scheduled"
-            )
+        try:
+            started = await store.start(request, arguments)
+        except Invalid as error:
+            if caller is not None and error.metadata.get("field") == "options":
+                await refuse(caller, error)
+            raise
         return started.run.id
 
     identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
     run_id = cast("str", await recorded("agent.start", identity, write, target=identity[:3], values=arguments.values))
     agent = request.agent.agent
     if execution is not None and request.HasField("parent"):
-        execution.children.was_started(agent, run_id, work)
+        execution.children.was_started(agent, run_id)
         if FRAMEWORK_LOOPS.get() and (scope := CURRENT.get()):
             execution.tool_children.was_started(scope, agent, run_id)
     return agent, run_id
@@ -491,9 +482,15 @@ async def send(
 
     async def write(key: str) -> None:
         check_no_masked_secret(message, value)
-        await store.send(ref, with_shape(identity[2], shape), store.calls.key(given_key or key), run)
+        shaped = with_shape(identity[2], shape)
+        try:
+            await store.send(ref, shaped, store.calls.key(given_key or key), run)
+        except Invalid as error:  # Earlier releases sent such a message without the classes of its objects.
+            if caller is not None and error.reason is Reason.TOO_LARGE and without_shape(shaped) is not shaped:
+                await refuse(caller, error)
+            raise
 
-    to_run = [run] if run else []
+    caller, to_run = CURRENT.get(), [run] if run else []
     identity: list[JSON] = [store.namespace, ref.agent, value, given_key, *to_run]
     values = Values([store.namespace, ref.agent, message, given_key, *to_run], identity)
     await recorded("agent.send", identity, write, target=[*identity[:2], *to_run], values=values)

@@ -11,9 +11,7 @@ from typing import Any
 
 from tallystick.errors import Denied, NotFound
 from tallystick.runs.lookalikes import has_lookalikes, lookalike_run, other_class
-from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.shapes import fields_with_factories
-from tallystick.workflows.arguments import Arguments, classes_of, without_details
+from tallystick.workflows.arguments import Arguments, classes_of
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.store import WorkflowStore
 
@@ -30,8 +28,6 @@ async def arguments_to_continue(
     allowed, formers = ({*workflow.classes()}, arguments.former_identities()) if own else (set(), {})
     if not (arguments.has_order_of_keys or formers or has_lookalikes(allowed)):  # Then nothing has to be read.
         return arguments
-    made = {name for kind in allowed for name in fields_with_factories(kind)}
-    fixed, is_similar = made and _without(made, arguments.identity), False
     with suppress(Denied, NotFound):
         async with aclosing(store.unfinished_arguments(agent, workflow.name)) as texts:
             async for text in texts:
@@ -39,17 +35,4 @@ async def arguments_to_continue(
                     if own and (other := other_class(classes_of(stored), own, allowed)):
                         raise lookalike_run(agent, workflow.name, other)
                     return same
-                is_similar = is_similar or bool(made and _without(made, without_details(stored)) == fixed)
-    if is_similar:
-        warn_once(
-            f"agent {agent} has an unfinished run of {workflow.name} whose arguments differ only in fields with a "
-            f"default_factory ({', '.join(sorted(made))}). This call begins another run, which repeats the effects of "
-            "that one. If it is the same work, check those effects, and give these fields fixed values"
-        )
     return arguments
-
-
-def _without(names: set[str], value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _without(names, each) for key, each in value.items() if key not in names}
-    return [_without(names, each) for each in value] if isinstance(value, list) else value

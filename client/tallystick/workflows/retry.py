@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from tallystick._model.json import JSON
 from tallystick.runs.dry_runs import is_dry_run
@@ -12,12 +12,15 @@ from tallystick.runs.identity import RESULT
 from tallystick.runs.labels import is_write
 from tallystick.runs.notes import FAILURE, Note
 from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, cuts_behind, fallback_among
-from tallystick.runs.retries.failures import STEP_AFTER, Failure, call_after
+from tallystick.runs.retries.failures import STEP_AFTER, Failure
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Scope
 from tallystick.runs.step_function import EFFECTS
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.skipped_cleanups import LEFT_TASKS_KEY
+
+HAS_WORK: Final = "has_work"
+"""The field of a stored failure that says whether a step, a child or a write of the run has happened, or may have."""
 
 logger = logging.getLogger(__name__)
 logger.addFilter(lambda _record: not is_dry_run())
@@ -39,11 +42,13 @@ class Retry:
     def __init__(self, scope: Scope, run_id: str, children: FailedChildren, claims: Sequence[HeldClaim]) -> None:
         self._scope, self._replay, self._run_id = scope, scope.run.replay, run_id
         self._children, self._claims = children, claims
+        self._had_work = False
 
     async def plan(self, error: BaseException, as_raised: BaseException) -> dict[str, JSON]:
         """Return the fields of a stored error that its retry reads. `as_raised` comes from `Cancellation.as_raised`."""
         failures = self._scope.failures
         fields: dict[str, JSON] = {"forget": [], STEP_AFTER: "", **failures.cleanups(error)}
+        fields[HAS_WORK] = self._had_work or failures.has_work
         if not isinstance(error, GiveUp):
             repeated = failures.that_ended(as_raised, is_strict=True)
             replaced = failures.replaced(error, by_own_errors=True)
@@ -65,15 +70,12 @@ class Retry:
     async def begin(self, failure: Mapping[str, Any], now_unix_ms: Callable[[], Awaitable[int]]) -> list[str]:
         """Return the notes that a stored error has to forget. Only the first execution of a retry still has them."""
         self._replay.notes.withdraw_warning(LEFT_TASKS_KEY)
+        self._had_work = failure.get(HAS_WORK, True)
         notes = self._replay.notes.named(names := failure.get("forget", ()))
         if "children" not in failure and any(note.value.get("step") == RESULT for note in notes):
             self._children.unlisted_until_ms = await now_unix_ms()
         if STEP_AFTER not in failure:
             notes = self._after_last_effect(notes) if len(notes) == len(set(names)) else []
-        if any(note.kind == FAILURE for note in notes) and (cleanup := call_after(failure)):
-            # `Agent.run` retries without `RunHandle.retry`.
-            text = "run %s is retried, and had called %s after its error. If that undid earlier steps, they stay undone"
-            logger.warning(text, self._run_id, cleanup)
         return [note.name for note in notes]
 
     def _after_last_effect(self, notes: list[Note]) -> list[Note]:

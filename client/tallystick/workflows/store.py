@@ -12,9 +12,11 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text, to_time
 from tallystick._model.log import Consistency
 from tallystick._model.question_names import is_hold
+from tallystick._model.run_errors import other_options
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._rpc.call_limits import RUNS_READ
@@ -29,8 +31,10 @@ from tallystick.runs.large_results import LargeResults
 from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
+from tallystick.runs.refusals import refusal
 from tallystick.runs.retries.failures import call_after
 from tallystick.runs.retry import mark_final
+from tallystick.runs.scope import CURRENT
 from tallystick.runs.stored_errors import rebuilt_error, size_warning, stored_error_text
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.secrets.escaping import as_written, may_have_references
@@ -71,15 +75,6 @@ _IF_BUSY: Final = {
 }
 _FOR_RUN: Final = (workflow_pb2.StartRunRequest, workflow_pb2.SendMessageRequest, workflow_pb2.SetScheduleRequest)
 _HELD: Final = "held"
-_LATER_WRITES: Final = (
-    "agent %s has been written to since run %s failed. If that run has read the agent's state, it still sees what it "
-    "read then, so it may overwrite those changes"
-)
-_RETRIED_BY_RUN: Final = (
-    "agent.run retries run %s, which failed with the same arguments, although agent %s has been written to since. The "
-    "run keeps the results and states that it had then, so it may give an outdated answer or overwrite those changes. "
-    "If this is a new request, such as a later turn of a chat, pass an id as one of the workflow's arguments"
-)
 _LIKE_TIMESTAMP_S: Final = 1.5e9
 _PAGE: Final = 200
 
@@ -206,7 +201,7 @@ class WorkflowStore:
         try:
             started = await self.start_with_texts(request, *self.texts_of(arguments))
         except Invalid as error:
-            may_be_equal = error.reason is Reason.KEY_REUSED and not request.continues
+            may_be_equal = _has_other_arguments(error) and not request.continues
             stored = await self._arguments_of(request) if may_be_equal else None
             if not (stored and (former := arguments.as_stored(stored, arguments.former_identities()))):
                 raise
@@ -238,28 +233,14 @@ class WorkflowStore:
         try:
             started = await self.write(lambda stub: stub.StartRun, request, request.id)
         except Invalid as error:
-            if error.reason is not Reason.KEY_REUSED or (known := await self._equal_run(request, text)) is None:
+            if not _has_other_arguments(error) or (known := await self._equal_run(request, text)) is None:
                 raise
             started, known.replayed = known, True
-        if started.has_later_writes:
-            logger.warning(_RETRIED_BY_RUN, started.run.id, started.run.agent)
-        elif request.continues and started.run.retries and not started.replayed:
-            logger.warning(
-                "agent.run is retrying the failed run %s of agent %s with its stored results. If each call must do new "
-                "work, as a nightly job does, pass a date or an id as one of the workflow's arguments",
-                started.run.id,
-                started.run.agent,
-            )
+        if started.replayed and request.options and _has_other_options(started, request):
+            raise other_options(started.run.agent, started.run.id)
         if started.replayed and request.if_busy == workflow_pb2.IF_BUSY_REPLACE and started.run.cancel:
             hint = "run %s of agent %s was cancelled or replaced, so a start with its id does nothing. Use another id"
             logger.warning(hint, started.run.id, started.run.agent)
-        elif started.replayed and request.at_unix_ms and _has_other_time(started, request.at_unix_ms):
-            logger.warning(
-                "agent %s already has run %s, so the new time in `at` is not used. To move a run, cancel it and start "
-                "one with another id",
-                started.run.agent,
-                started.run.id,
-            )
         return started
 
     async def _equal_run(self, request: workflow_pb2.StartRunRequest, text: bytes) -> workflow_pb2.RunResponse | None:
@@ -297,8 +278,7 @@ class WorkflowStore:
     async def queue_again(self, agent: str, run_id: str, retries: int) -> None:
         """Retry a failed run, unless it has been retried more often than this by now."""
         request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
-        if (await self.write(lambda stub: stub.RetryRun, request)).has_later_writes:
-            logger.warning(_LATER_WRITES, agent, run_id)
+        await self.write(lambda stub: stub.RetryRun, request)
 
     async def failure(self, run: workflow_pb2.RunInfo) -> dict[str, Any]:
         """Return what a failed run has stored about its error, such as an effect that followed it. Otherwise {}."""
@@ -431,8 +411,8 @@ class WorkflowStore:
             if run is not None and run.status == failed:
                 try:
                     texts[run.number] = await self.error_text(run)
-                except Refused as refusal:  # A large error is a payload, which the caller may have no right to read.
-                    texts[run.number] = f"its error cannot be read: {refusal}"
+                except Refused as denial:  # A large error is a payload, which the caller may have no right to read.
+                    texts[run.number] = f"its error cannot be read: {denial}"
         return texts
 
     async def pages(
@@ -480,12 +460,10 @@ class WorkflowStore:
         request.key, request.run_key = ("", key) if run else (key, "")
         try:
             await self.write(lambda stub: stub.SendMessage, request, key)
-        except Invalid as error:  # Nodes count the shape in the size, and those before 0.4.0 also compare it.
-            if error.reason not in (Reason.TOO_LARGE, Reason.KEY_REUSED) or without_shape(message) is message:
+        except Invalid as error:  # Nodes before 0.4.0 compare the shape too.
+            if error.reason is not Reason.KEY_REUSED or without_shape(message) is message:
                 raise
             await self.send(ref, without_shape(message), key, run)
-            if error.reason is Reason.TOO_LARGE:
-                logger.warning("a message to agent %s is so large that its objects were sent as plain JSON", ref.agent)
 
     async def overdue_schedule(self, agent: str, name: str) -> ScheduleInfo | None:
         """Return a schedule if it has missed a time and the caller may read it."""
@@ -518,8 +496,13 @@ def start_request(
     timeout: Duration | None,
     if_busy: IfBusy,
     budget: bytes = b"",
+    *,
+    is_own_budget: bool = False,
 ) -> workflow_pb2.StartRunRequest:
-    """Check the options of `Agent.start`, and return its request without the arguments."""
+    """Check the options of `Agent.start`, and return its request without the arguments.
+
+    Only a budget of the start's own counts among its options, since a deploy may change a declared one.
+    """
     if if_busy not in _IF_BUSY:
         raise Invalid(
             f"if_busy is 'queue', 'reject', 'interrupt' or 'replace', not {if_busy!r}", metadata={"field": "if_busy"}
@@ -529,8 +512,13 @@ def start_request(
         raise Invalid("the id of a run is a number, a UUID or a text that is not empty", metadata={"field": "id"})
     check_text(workflow=workflow, id=run_id)
     if isinstance(at, int | float) and _LIKE_TIMESTAMP_S < at <= LONGEST_S:
-        logger.warning("`at` counts seconds from now, so %s starts in decades. Pass a time as a datetime", workflow)
-    return workflow_pb2.StartRunRequest(
+        error = Invalid(
+            f"`at` counts seconds from now, so {workflow} would start in decades. Pass a time as a datetime, or such a "
+            "delay as a timedelta",
+            metadata={"field": "at"},
+        )
+        raise error if (scope := CURRENT.get()) is None else refusal(scope, error)
+    request = workflow_pb2.StartRunRequest(
         agent=ref,
         id=run_id or "",
         workflow=workflow,
@@ -540,6 +528,10 @@ def start_request(
         if_busy=_IF_BUSY[if_busy],
         budget=budget,
     )
+    if run_id:
+        times = [request.at_unix_ms, request.delay_ms, request.timeout_ms]
+        request.options = int(digest_of([*times, if_busy, budget.decode() if is_own_budget else ""])[:15], 16)
+    return request
 
 
 def milliseconds(field: str, duration: Duration) -> int:
@@ -568,14 +560,14 @@ def _past_unix_ms(field: str, time: datetime | timedelta | None, now_unix_ms: in
     raise Invalid(text, metadata={"field": field})
 
 
-def _has_other_time(known: workflow_pb2.RunResponse, at_unix_ms: int) -> bool:
-    run = known.run
-    if known.at_unix_ms:
-        return at_unix_ms != known.at_unix_ms
-    # It was started without a time, or by a node that doesn't keep it.
-    if run.started_unix_ms:
-        return at_unix_ms > run.started_unix_ms
-    return at_unix_ms > run.due_unix_ms or max(at_unix_ms, known.now_unix_ms) < run.due_unix_ms
+def _has_other_arguments(error: Invalid) -> bool:
+    return error.reason is Reason.KEY_REUSED and error.metadata.get("field") != "options"
+
+
+def _has_other_options(known: workflow_pb2.RunResponse, request: workflow_pb2.StartRunRequest) -> bool:
+    """Compare what is known of a run that has no digest of its options, as those of earlier releases have none."""
+    has_other_time = request.at_unix_ms and known.at_unix_ms not in (0, request.at_unix_ms)
+    return bool(has_other_time) or known.run.timeout_ms != request.timeout_ms
 
 
 def _status_names(status: str | Iterable[str] | None) -> set[str]:

@@ -27,6 +27,7 @@ from tallystick.runs.scope import CURRENT, INLINE_CALL, Scope, outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
+from tallystick.workflows.equal_runs import Caller
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
 from tallystick.workflows.handle import RunHandle, typed_result
 from tallystick.workflows.hold_question import held_error
@@ -56,10 +57,6 @@ _CONTACT_S: Final = 15.0
 _HEAD_START_S: Final = 0.1
 _OUTDATED_S: Final = 60.0
 """After it has left a run to newer code, an idle worker gives the others a head start for this long."""
-_SHARED: Final = (
-    "agent.run shares run %s of agent %s with another caller or a worker, since equal calls join one run. If each "
-    "call is to have a run of its own, give them different arguments, or use start"
-)
 
 logger = logging.getLogger(__name__)
 
@@ -173,6 +170,7 @@ class Worker:
     async def _result_of(self, handle: _RunHere, number: int) -> JSON:
         """Work until one run has ended, and return its result. An interruption doesn't wait for the step."""
         self._last_run, self._work.run = handle.id, number
+        self._work.holder += handle.caller.mark
         async with self:
             tasks = [asyncio.create_task(each) for each in (handle.json_result(), self.wait())]
             try:
@@ -375,10 +373,10 @@ class Worker:
 class _RunHere(RunHandle[JSON]):
     """A run in `Agent.run`. If its code has only looked for an answer, the caller doesn't wait for that either."""
 
-    def __init__(self, store: WorkflowStore, log: AgentLog, run_id: str) -> None:
+    def __init__(self, store: WorkflowStore, log: AgentLog, run_id: str, caller: Caller) -> None:
         super().__init__(store, log.agent.name, run_id)
         self._steps, self._polled = log.agent.steps, ""
-        self.ended_by = ""
+        self.caller: Final = caller
 
     async def json_result(self) -> JSON:
         """Return the result as it is stored, which is how a calling run has to record it."""
@@ -386,10 +384,12 @@ class _RunHere(RunHandle[JSON]):
 
     async def _ended(self) -> workflow_pb2.RunInfo:
         request = workflow_pb2.FollowRunRequest(agent=self._store.ref(self._agent), id=self._id)
+        await self.caller.wait_for_lease()
         async with aclosing(self._follow(request)) as responses:
-            while not ((response := await anext(responses)).is_last or await self._ends_wait(response.run)):
-                pass
-        return response.run
+            while True:
+                await self.caller.check((response := await anext(responses)).run)
+                if response.is_last or await self._ends_wait(response.run):
+                    return response.run
 
     async def _ends_wait(self, run: workflow_pb2.RunInfo) -> bool:
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
@@ -404,7 +404,6 @@ class _RunHere(RunHandle[JSON]):
     async def _outcome(self, run: workflow_pb2.RunInfo) -> JSON:
         if self._polled:
             raise unanswered(self._polled)
-        self.ended_by = "" if run.status == workflow_pb2.RUN_STATUS_CANCELLED else run.holder
         return await super()._outcome(run)
 
 
@@ -444,12 +443,15 @@ async def run_here(
         if execution is not None and request.HasField("parent"):
             request.inherits_cancel = not execution.cancellation.is_delivered
         given = await arguments_to_continue(store, workflow, agent, arguments) if request.continues else arguments
-        answer = await store.start(request, given)
+        caller = Caller(store, request, scope)
+        answer = await caller.start(given)
         started = answer.run
         if request.continues and answer.replayed:  # Another caller may have come at the same moment.
             await arguments_to_continue(store, workflow, agent, arguments)
         if key and started.status == workflow_pb2.RUN_STATUS_FAILED:  # The calling run tries this call again.
-            await store.retry(agent, started.id, started.retries)
+            is_asked = execution is not None and execution.retries
+            if is_asked or not await store.cleanup_of(agent, started.id):  # Otherwise it gets the same error.
+                await store.retry(agent, started.id, started.retries)
         for held in filter(is_hold, started.questions):  # This wakes it, since the caller may have other code.
             await store.wake(agent, held)
         if started.behind:
@@ -458,9 +460,8 @@ async def run_here(
         elif started.status == workflow_pb2.RUN_STATUS_QUEUED and not started.ready_unix_ms:
             text = "agent.run waits until the lease of agent %s is released. If the caller holds it, that never happens"
             logger.warning(text, agent)
-        if answer.has_caller:
-            logger.warning(_SHARED, started.id, agent)
-        handle = _RunHere(store, open_log(store, agent), started.id)
+        await caller.wait_for_connected_caller()
+        handle = _RunHere(store, open_log(store, agent), started.id, caller)
         INLINE_CALL.set(call if call and call.run.execution else None)
         permits = execution.run.replay.permits if execution and execution.store.calls is store.calls else None
         try:
@@ -469,9 +470,6 @@ async def run_here(
                 return await worker._result_of(handle, started.number)  # noqa: SLF001 - not public
         finally:
             INLINE_CALL.set(outer)
-            # The node doesn't know of a caller that has come at the same moment, or that uses another node.
-            if not (answer.has_caller or started.ended_unix_ms) and handle.ended_by not in ("", worker.holder):
-                logger.warning(_SHARED, started.id, agent)
 
     identity: list[JSON] = [agent, workflow.name, arguments.identity]
     result = await recorded("agent.run", identity, run, target=identity[:2], values=arguments.values)

@@ -179,11 +179,12 @@ async def asks_without_end(agent):
 
 
 @simulated()
-async def test_an_endless_timeout_waits_and_a_timestamp_in_at_warns(cluster, client, caplog):
+async def test_an_endless_timeout_waits_and_a_timestamp_in_at_is_refused(cluster, client):
     async with client.worker(asks_without_end):
         await has_status(await client.agent("a").start(asks_without_end), "waiting")
-    await client.agent("b").start(asks_without_end, at=cluster.now + 60)
-    assert "starts in decades" in caplog.text
+    with pytest.raises(tallystick.Invalid) as raised:
+        await client.agent("b").start(asks_without_end, at=cluster.now + 60)
+    assert raised.value.metadata["field"] == "at"
 
 
 @tallystick.workflow

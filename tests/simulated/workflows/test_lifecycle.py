@@ -148,16 +148,6 @@ async def test_agent_run_executes_no_earlier_run_and_joins_no_planned_one(cluste
     assert (await call, happened, await planned.status()) == ("go", ["own"], "queued")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("apart_s", [0, 1])
-@simulated()
-async def test_equal_calls_of_agent_run_warn(cluster, client, caplog, apart_s):
-    first = asyncio.create_task(client.agent("ann").run(fragile_reader))
-    await asyncio.sleep(apart_s)
-    await asyncio.gather(first, client.agent("ann").run(fragile_reader))
-    assert happened == ["ann"] and "equal calls join one run" in caplog.text
-
-
 @tallystick.step(attempts=1)
 async def needs_repair():
     if "repaired" not in happened:
@@ -190,28 +180,6 @@ async def test_a_late_retry_reaches_the_children_that_ended_the_run(cluster, cli
     assert all([(each.status == "failed") == ("h" in each.agent) async for each in client.runs()])
 
 
-@simulated()
-async def test_agent_run_warns_if_it_retries_after_later_writes(cluster, client, caplog):
-    with pytest.raises(ConnectionError):
-        await client.agent("ann").run(broken_tree, 0)
-    await client.agent("ann").update({"later": True})
-    happened.append("repaired")
-    await client.agent("ann").run(broken_tree, 0)
-    assert "pass an id as one of the workflow's arguments" in caplog.text
-    assert "has been written to since" in caplog.text and "equal calls" not in caplog.text
-
-
-@pytest.mark.slow
-@simulated()
-async def test_agent_run_says_when_it_retries_a_failed_run(cluster, client, caplog):
-    with pytest.raises(ConnectionError):
-        await client.agent("ann").run(broken_tree, 0)
-    happened.append("repaired")
-    for _ in range(2):
-        await client.agent("ann").run(broken_tree, 0)
-    assert caplog.text.count("agent.run is retrying the failed run") == 1
-
-
 @tallystick.workflow
 async def back_to_first_price(agent):
     first = await agent.read(seq=1)
@@ -234,11 +202,8 @@ async def test_compaction_keeps_an_old_state_that_an_open_run_has_read(cluster, 
 
 
 @simulated()
-async def test_a_known_id_with_another_time_warns_and_any_time_is_listed(cluster, client, caplog):
-    never = datetime.max.replace(tzinfo=UTC)
-    for at, warnings in ((never, 0), (never, 0), (60, 0), (never.replace(year=2100), 1)):
-        await client.agent("ann").start("remind", id="r", at=at)
-        assert caplog.text.count("is not used") == warnings
+async def test_any_time_is_listed(cluster, client):
+    await client.agent("ann").start("remind", at=datetime.max.replace(tzinfo=UTC))
     assert [each.due.year async for each in client.runs()] == [9999]
 
 

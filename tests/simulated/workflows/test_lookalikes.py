@@ -1,8 +1,7 @@
 """Values of different classes can have the same JSON, and a run must not take one for the other."""
 
 import enum
-from dataclasses import dataclass, field, make_dataclass
-from itertools import count
+from dataclasses import dataclass, make_dataclass
 
 import pytest
 from pydantic import BaseModel
@@ -171,11 +170,7 @@ async def test_agent_run_does_not_continue_the_run_of_another_class(cluster, cli
     happened.clear()
     with pytest.raises(tallystick.Conflict, match="type Charge that has the same JSON"):
         await agent.run(function, Refund(7))
-    assert [await agent.run(function, each) for each in (Refund(8), Charge(7), Refund(7))] == [
-        "Refund",
-        "Charge",
-        "Refund",
-    ]
+    assert [await agent.run(function, each) for each in (Charge(7), Refund(7))] == ["Charge", "Refund"]
 
 
 @simulated()
@@ -319,25 +314,6 @@ async def test_a_known_id_takes_an_equal_dict_with_another_order(cluster, client
     with pytest.raises(tallystick.Invalid, match="other arguments"):
         await start(payroll, {"bob": 1, "ann": 2}, id="june")
     assert [each.id async for each in client.runs()] == ["june"]
-
-
-@dataclass
-class Stamped:
-    number: int
-    stamp: int = field(default_factory=count().__next__)
-
-
-@tallystick.workflow
-async def fulfil(_agent, order: Stamped):
-    raise ConnectionError
-
-
-@simulated()
-async def test_a_call_warns_if_only_a_default_factory_keeps_it_from_retrying_a_run(cluster, client, caplog):
-    for number, is_warned in ((1, False), (2, False), (1, True)):
-        with pytest.raises(ConnectionError):
-            await client.agent("a").run(fulfil, Stamped(number))
-        assert ("with a default_factory (stamp)" in caplog.text) == is_warned
 
 
 @tallystick.step(identified_by="isbn")

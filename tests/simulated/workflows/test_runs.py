@@ -231,7 +231,6 @@ async def test_retry_forgets_only_the_error_that_ended_the_run(cluster, client, 
         await run.retry()
         assert await run.result() == ["fallback", "fatal"]
     assert happened == ["handled", "fatal", "next", "fatal", "mended", "fatal"]
-    assert "has been written to since" in caplog.text
 
 
 @simulated()

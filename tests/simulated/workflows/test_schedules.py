@@ -38,39 +38,6 @@ async def test_each_time_starts_one_run_on_any_number_of_workers(cluster, client
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("child_id", ["fixed", None])
-@simulated()
-async def test_a_run_warns_if_its_child_has_the_id_of_the_last_time(cluster, client, child_id):
-    @tallystick.workflow
-    async def nightly(agent, child_id):
-        await (await agent.client.agent("child").start(tick, "x", id=child_id)).result()
-
-    await client.agent("a").schedule("hourly", nightly, child_id, cron="15 * * * *")
-    async with client.worker(nightly, tick):
-        await asyncio.sleep(2 * 3600)
-    (listed,) = [each async for each in client.schedules()]
-    warnings = (await client.agent("a").get_run(listed.last_run).info()).warnings
-    assert len(happened) == (1 if child_id else 2)
-    assert ["so nothing new runs" in each for each in warnings] == [True] * bool(child_id)
-
-
-@pytest.mark.slow
-@simulated()
-async def test_a_successor_gets_that_warning_too(cluster, client):
-    @tallystick.workflow
-    async def night(agent, number):
-        await (await agent.client.agent("child").start(tick, "x", id="fixed")).result()
-        if number == 1:
-            await agent.start(night, 2, id="second")
-
-    async with client.worker(night, tick):
-        await (first := await client.agent("a").start(night, 1)).result(timeout_s=60)
-        await (second := client.agent("a").get_run("second")).result(timeout_s=60)
-    assert not (await first.info()).warnings
-    assert ["so nothing new runs" in each for each in (await second.info()).warnings] == [True]
-
-
-@pytest.mark.slow
 @simulated()
 async def test_missed_times_fire_once_also_if_the_schedule_is_set_again(cluster, client):
     agent = client.agent("a")

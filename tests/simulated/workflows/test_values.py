@@ -211,13 +211,14 @@ async def test_typed_messages_and_answers_arrive_as_they_were_sent(cluster, clie
 
 
 @simulated()
-async def test_a_shape_neither_identifies_a_message_nor_makes_it_too_large(cluster, client, caplog):
+async def test_a_shape_identifies_no_message_and_is_never_left_out(cluster, client):
     forms = [Price(value=5), {"value": 500}]
     for key, messages in enumerate([forms, forms[::-1]]):
         for message in messages:
             await client.agent("a").send(message, key=key)
-    await client.agent("a").send(Change(name="x" * (512 * 1024 - 50)))
-    assert "sent as plain JSON" in caplog.text
+    with pytest.raises(tallystick.Invalid) as raised:
+        await client.agent("a").send(Change(name="x" * (512 * 1024 - 50)))
+    assert raised.value.reason is tallystick.Reason.TOO_LARGE
 
 
 @dataclass

@@ -1,6 +1,4 @@
-"""A run says so if it skips an effect that had other arguments, or starts a child again after that has failed."""
-
-from contextlib import suppress
+"""A run says so if it skips an effect that had other arguments."""
 
 import pytest
 
@@ -87,53 +85,3 @@ async def test_a_later_step_of_the_same_run_warns_too(cluster, client, amounts, 
         warnings = await warnings_of(client.agent("a"), handles_requests, amounts)
     assert ["was skipped" in each for each in warnings] == [True] * count
     assert happened == [(7, 10)]
-
-
-@tallystick.step
-async def charge(order, *, effect_key):
-    happened.append(order)
-
-
-@tallystick.workflow
-async def ships(agent, order, trouble):
-    await charge(order)
-    if trouble == "slow":
-        await agent.sleep(3000)
-    elif trouble and "trouble" not in happened:
-        happened.append("trouble")
-        raise ValueError
-
-
-@tallystick.workflow
-async def supervises(agent, trouble, second_order, way):
-    shipper = agent.client.agent("shipper")
-    first = await shipper.start(ships, 1, trouble)
-    with suppress(ValueError, TimeoutError):
-        await (agent.results([first], return_exceptions=True) if way == "results" else first.result(timeout_s=600))
-    await agent.sleep(60)
-    if way == "cancel":
-        await first.cancel()
-    if way == "retry":
-        await first.retry()
-        return await first.result()
-    return await (await shipper.start(ships, second_order, trouble)).result()
-
-
-@pytest.mark.parametrize(
-    ("trouble", "second_order", "way", "count"),
-    [
-        ("error", 1, "result", 1),
-        ("error", 1, "results", 1),
-        ("slow", 1, "result", 1),
-        ("slow", 1, "cancel", 1),
-        ("error", 1, "retry", 0),
-        ("error", 2, "result", 0),
-        ("", 1, "result", 0),
-    ],
-)
-@simulated()
-async def test_a_parent_warns_if_it_starts_a_child_again(cluster, client, trouble, second_order, way, count):
-    async with client.worker(supervises, ships):
-        warnings = await warnings_of(client.agent("a"), supervises, trouble, second_order, way)
-    assert ["starts ships again" in each for each in warnings] == [True] * count
-    assert happened.count(1) == (1 if way == "retry" or second_order == 2 else 2)
