@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -84,6 +85,7 @@ from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.questions import Questions
 from tallystick.runs.races.first import first
 from tallystick.runs.refusals import refuse
+from tallystick.runs.retries.step_writes import write_once, writing_step
 from tallystick.runs.scope import CURRENT
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.runs.steps import StepChange, StepOperations, StepRequests, Steps
@@ -527,6 +529,14 @@ class Agent:
         """
         if metadata is not None and checkpoint is None:
             raise Invalid("metadata belong to a checkpoint: give it a name", metadata={"field": "metadata"})
+        if idempotency_key is None and expected_seq is None and (step := writing_step()):
+            listed = [*mutations]
+            return await write_once(
+                step,
+                (self.namespace, self._name, self._branch),
+                [repr(listed), checkpoint, metadata],
+                lambda key: writes.append(self._writer, listed, checkpoint, metadata, None, key, timeout_s),
+            )
         return await writes.append(
             self._writer, mutations, checkpoint, metadata, expected_seq, idempotency_key, timeout_s
         )
@@ -630,15 +640,23 @@ class Agent:
             async with states.saving:
                 seen = states.base_of(state)
                 base = Base(seen.text, seen.is_in_doubt) if seen else Base(None)
-                try:
-                    done = await self._saver.save(
+
+                def write(key: str | None) -> Awaitable[Appended | None]:
+                    return self._saver.save(
                         saved,
                         base=base if merge and expected_seq is None else None,
                         cause=cause,
                         expected_seq=expected_seq,
-                        key=key_text(idempotency_key),
+                        key=key,
                         timeout_s=timeout_s,
                     )
+
+                try:
+                    if idempotency_key is None and expected_seq is None and (step := writing_step()):
+                        content = hashlib.sha256(saved).hexdigest()
+                        done = await write_once(step, (self.namespace, self._name, self._branch), content, write)
+                    else:
+                        done = await write(key_text(idempotency_key))
                 except Undecided, asyncio.CancelledError:
                     if seen:
                         seen.is_in_doubt = True

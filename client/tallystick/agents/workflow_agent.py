@@ -10,7 +10,6 @@ from typing import Any, Final, cast
 
 from tallystick import ops
 from tallystick._model.conversion import encode_object, to_json
-from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, decode, encode, key_text, pointer
 from tallystick._model.log import Consistency, Mutation, Operation, Snapshot
 from tallystick._util.signatures import annotation
@@ -19,12 +18,10 @@ from tallystick.errors import Conflict, Invalid, Reason, Refused
 from tallystick.history.diff import diff
 from tallystick.runs.agent_step import Effect
 from tallystick.runs.former_calls import Values
-from tallystick.runs.identity import function_in
 from tallystick.runs.json_conversion import from_json
 from tallystick.runs.log import AgentLog
-from tallystick.runs.notes import BEGUN
 from tallystick.runs.refusals import refuse
-from tallystick.runs.scope import CURRENT, Scope, outside_runs
+from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.overwrites import changed_by, replaced_by
@@ -134,29 +131,10 @@ def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:
     return (execution, scope) if execution.agent == (agent.namespace, agent.name, agent.branch) else None
 
 
-async def _warn_if_appended_before(scope: Scope) -> None:
-    """Store that a step appends to its agent without a key, or warn if an earlier attempt has done so."""
-    notes, key = scope.run.replay.notes, digest_of(["appends", scope.identity])
-    is_first = scope.counts.next(key) == 1
-    if not notes.get(BEGUN, key):
-        notes.add(BEGUN, key, {})
-    elif is_first:
-        notes.warn(
-            f"step {function_in(scope.inside)} runs again and appends to its agent, so that change may be applied "
-            "twice. Give the step the parameter `state` instead, or give the append an idempotency_key"
-        )
-    with outside_runs():
-        await notes.write()
-
-
 def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(write)
     async def recorded(self: WorkflowAgent, /, *args: object, **options: Any) -> object:
         if (found := _outside_steps(self)) is None:
-            is_guarded = options.get("idempotency_key") or options.get("expected_seq") is not None
-            may_repeat = write in (Agent.append, Agent.append_many) and not is_guarded
-            if may_repeat and (scope := CURRENT.get()) and scope.inside and not scope.run.has_ended:
-                await _warn_if_appended_before(scope)
             return await write(self, *args, **options)
         if options.get("expected_seq") is not None:
             raise Invalid(

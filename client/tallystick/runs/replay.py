@@ -76,6 +76,7 @@ from tallystick.runs.races.contestants import (
 from tallystick.runs.retries.after_error import AfterError
 from tallystick.runs.retries.effect_keys import EffectKeys
 from tallystick.runs.retries.failed_calls import (
+    end_attempts,
     forget_after_cancel,
     forget_inner_failures,
     handler_mark,
@@ -87,6 +88,7 @@ from tallystick.runs.retries.failed_calls import (
 )
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, replaces_cancel
 from tallystick.runs.retries.lost_tasks import LostTasks
+from tallystick.runs.retries.step_writes import note_writes
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
@@ -572,6 +574,8 @@ class Replay:
                     return await attempt(number - 1)
             except Exception as error:
                 call.caller.scope.order.release(call)
+                if call.cleanups and call.runs_program and step.retry.pause_s(error, number, Random(0)) is not None:
+                    await end_attempts(call, error)
                 pause_s = self.plan_retry(step.label, step.retry, error, number)
                 if pause_s is None:
                     raise
@@ -688,6 +692,7 @@ class Replay:
                 mark_final(error)  # Another attempt would begin the work that was cancelled.
             if call.is_limited and self.permits:
                 await self.permits.wait_for_threads()
+            note_writes(inner)
             call.to_forget = to_try_again(inner, error)
             call.cleanups |= inner.failures.cleanups(error)
             if not call.label.startswith("graph."):  # A graph continues from its checkpoint, and not from its top.

@@ -134,7 +134,7 @@ def step(
             After `retry`, a workflow instead asks a person whether that call has happened.
         attempts: How often a failing call is tried. The default is 1, or 5 for a step that has `effect_key`,
             `retry_on` or `backoff`. To end the attempts early, use `raise tallystick.GiveUp(error)`. The last
-            error of an inner step ends them too, since that step has had its own attempts.
+            error of an inner step ends them too, and so does an error after which the step has called other steps.
         retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
             or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`,
             `AttributeError` and the signals of agent frameworks, such as `ModelRetry` or a limit on turns.

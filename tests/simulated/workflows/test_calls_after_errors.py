@@ -732,20 +732,20 @@ async def tries_providers():
 
 
 @simulated()
-async def test_a_step_warns_if_its_next_attempt_repeats_a_call_that_an_effect_has_followed(cluster, client):
+async def test_a_step_gets_no_attempt_that_would_repeat_a_call_that_an_effect_has_followed(cluster, client):
     @tallystick.workflow(name="tries-providers")
     async def body(agent):
         await tries_providers()
 
     mend("wallet")
     async with client.worker(body):
-        await has_status(run := await client.agent("a").start(body), "done")
-    assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True]
+        await has_status(await client.agent("a").start(body), "failed")
+    assert happened == ["mended wallet", "wallet", "mended card"]
 
 
 @pytest.mark.parametrize("wraps", [False, True])
 @simulated()
-async def test_so_does_a_step_whose_own_key_may_have_been_that_of_a_fallback(cluster, client, wraps):
+async def test_nor_does_a_step_whose_own_key_may_have_been_that_of_a_fallback(cluster, client, wraps):
     @tallystick.step(name="pays-with-own-key", attempts=2, retry_on=ValueError)
     async def pays_with_own_key(*, effect_key):
         try:
@@ -761,8 +761,8 @@ async def test_so_does_a_step_whose_own_key_may_have_been_that_of_a_fallback(clu
         await pays_with_own_key()
 
     async with client.worker(body):
-        await has_status(run := await client.agent("a").start(body), "done")
-    assert ["both the call and a fallback" in each for each in (await run.info()).warnings] == [True] * (not wraps)
+        await has_status(await client.agent("a").start(body), "done" if wraps else "failed")
+    assert ("card" in happened) == wraps
 
 
 @tallystick.step(attempts=1)

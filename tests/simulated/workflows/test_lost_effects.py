@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick.agents import writes
 from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
 from tests.wait import until
 
@@ -250,7 +251,7 @@ async def test_a_retry_repeats_the_failed_call_inside_a_step_that_the_code_had_l
 
 
 @simulated()
-async def test_a_step_warns_if_it_is_tried_again_after_an_undo_without_a_key(cluster, client):
+async def test_a_step_gets_no_further_attempt_after_an_undo(cluster, client):
     @tallystick.step(attempts=2)
     async def works_under_lock():
         await note("lock")
@@ -259,28 +260,68 @@ async def test_a_step_warns_if_it_is_tried_again_after_an_undo_without_a_key(clu
         finally:
             await note("unlock")
 
-    warnings = await warnings_of(client, lambda _: works_under_lock())
-    assert ["is tried again, although it has called" in each for each in warnings] == [True]
+    await warnings_of(client, lambda _: works_under_lock(), "failed")
+    assert happened == ["lock", "work", "unlock"]
 
 
-@pytest.mark.parametrize(("key", "fails_first", "balance"), [(None, False, 20), ("k", False, 10), (None, True, 10)])
+def add(amount, **options):
+    return lambda agent: agent.append(tallystick.ops.increment("/balance", amount), **options)
+
+
+def reset(agent):
+    return agent.save({"balance": 0}, merge=False)
+
+
+@pytest.mark.parametrize("target", ["a", "other"])
+@pytest.mark.parametrize(
+    ("first", "second", "balance"),
+    [
+        ([add(10)], [add(10)], 10),
+        ([add(10, idempotency_key="k")], [add(10, idempotency_key="k")], 10),
+        ([], [add(10)], 10),
+        ([add(10)], [add(10), add(10)], 20),
+        ([add(10), add(1)], [add(1), add(10)], 11),
+        ([add(10)], [add(1)], 11),
+        ([add(10)], [], 10),
+        ([reset, add(10)], [reset, add(10)], 10),
+    ],
+)
 @simulated()
-async def test_a_step_warns_if_its_next_attempt_appends_again(cluster, client, key, fails_first, balance):
+async def test_an_attempt_skips_the_writes_of_an_earlier_one(cluster, client, target, first, second, balance):
     @tallystick.step(attempts=2)
     async def credit():
-        if fails_first:
-            await fails_once.__wrapped__("bank")
-        await tallystick.current_run().agent.append(tallystick.ops.increment("/balance", 10), idempotency_key=key)
+        run = tallystick.current_run()
+        for write in first if run.attempt == 1 else second:
+            await write(run.agent if target == "a" else run.client.agent(target))
         await fails_once.__wrapped__("bank")
 
-    warnings = await warnings_of(client, lambda _: credit())
-    assert await client.agent("a").get_state() == {"balance": balance}
-    assert ["may be applied twice" in each for each in warnings] == [True] * (balance == 20)
+    assert await warnings_of(client, lambda _: credit()) == ()
+    assert await client.agent(target).get_state() == {"balance": balance}
+
+
+@simulated()
+async def test_so_does_a_retry_after_the_keys_are_forgotten_but_not_another_call(cluster, client, monkeypatch):
+    @tallystick.step
+    async def credit():
+        happened.append((await add(10)(tallystick.current_run().agent)).replayed)
+        await fails_once.__wrapped__("bank")
+
+    async def body(_agent):
+        await credit()
+        await credit()
+
+    await warnings_of(client, body, "failed")
+    append = writes.append  # From now on, no key reaches the node.
+    monkeypatch.setattr(writes, "append", lambda *args: append(*args[:5], None, *args[6:]))
+    async with client.worker(program):
+        await (run := client.agent("a").get_run("run")).retry()
+        await run.result(timeout_s=100)
+    assert (await client.agent("a").get_state(), happened) == ({"balance": 20}, [False, "bank", True, False])
 
 
 @pytest.mark.parametrize("has_appended", [False, True])
 @simulated()
-async def test_after_a_kill_a_step_warns_only_if_it_had_appended(cluster, client, has_appended):
+async def test_a_step_appends_once_in_spite_of_a_kill(cluster, client, has_appended):
     async def stop_once():
         if "stopped" not in happened:
             happened.append("stopped")
@@ -300,5 +341,4 @@ async def test_after_a_kill_a_step_warns_only_if_it_had_appended(cluster, client
         await until(lambda: "stopped" in happened)
     async with client.worker(program):
         await run.result(timeout_s=100)
-    assert await client.agent("a").get_state() == {"balance": 20 if has_appended else 10}
-    assert ["may be applied twice" in each for each in (await run.info()).warnings] == [True] * has_appended
+    assert await client.agent("a").get_state() == {"balance": 10}

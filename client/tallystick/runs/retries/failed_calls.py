@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.errors import TallystickError
+from tallystick.errors import Invalid, TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, function_in
@@ -18,6 +18,7 @@ from tallystick.runs.labels import is_of_program
 from tallystick.runs.lanes import LANE
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
 from tallystick.runs.origin import OWN_ERROR, STORED_ERROR
+from tallystick.runs.refusals import refuse
 from tallystick.runs.retries.failures import FALLBACK_IN, Failure, call_after, is_timeout, only_wraps
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Caller, Scope
@@ -206,6 +207,21 @@ def _fallback_key(scope: Scope) -> str:
 def fallback_among(forgotten: Iterable[Note]) -> str:
     """Return the name of a failed step that may repeat a call beside its fallback when it is tried again, or ""."""
     return next((note.value[FALLBACK_IN] for note in forgotten if FALLBACK_IN in note.value), "")
+
+
+async def end_attempts(call: Call, error: Exception) -> None:
+    """Make this the last error of a step whose next attempt would skip undone steps, or run beside a fallback."""
+    what = f"called {after} after" if (after := call_after(call.cleanups)) else "done further work after a call's"
+    problem = Invalid(
+        f"step {call.label} gets no further attempt, since it has {what} {'its ' if after else ''}error, which may "
+        "have undone or replaced earlier calls",
+        metadata={"step": call.label},
+        advice="Move such handlers out of the step, and give the attempts to the steps inside it.",
+    )
+    with suppress(Invalid):  # The code gets the step's own error.
+        await refuse(call.caller.scope, problem)
+    logger.warning("%s", problem)
+    mark_final(error)
 
 
 def warn_before_attempt(call: Call) -> None:
