@@ -1739,8 +1739,8 @@ class SyncAgent:
         block, the run uses the lease that is already held.
 
         If the function is a `tallystick.workflow`, its run is stored as by `start`, and this process executes the run
-        until it ends. The call continues an unended run that has the same arguments, or retries the newest run with
-        these arguments if that has failed without `GiveUp`, even after other runs. So give each chat turn an id.
+        until it ends. The call continues an open run with the same arguments once that run's caller is gone. It retries
+        the newest such run if that has failed without `GiveUp`. To give each call its own run, use `start`.
 
         Args:
             args, kwargs: The arguments for the function. They must be JSON, or values that Pydantic converts to JSON.
@@ -1752,6 +1752,9 @@ class SyncAgent:
             What the function returns. The result of a plain function is stored only if another run has called this one.
 
         Raises:
+            Conflict: The workflow's run with these arguments has a living caller (`RUN_SHARED`). Or it has failed, and
+                then made a call after its error or the agent was written to (`RUN_OUTDATED`). If it had done no work,
+                a new run begins instead.
             StaleOwner: Another client has taken over the agent.
             Invalid: The function has no name, an argument is not JSON, or the function is of the wrong kind for this
                 client. The asyncio client runs coroutine functions, and the blocking client runs plain functions.
@@ -2169,7 +2172,7 @@ class SyncAgent:
         The call returns as soon as the run is stored, and the run stays queued until a `Client.worker` takes it. An
         agent executes one run at a time, in the order in which the runs became due. If you call `start` inside a
         workflow, the new run becomes its child, and a replay doesn't start it again. If a child fails, call its
-        `RunHandle.retry`. A second child would repeat the effects of the first, so its parent gets a warning.
+        `RunHandle.retry`. A second child is a new run, which repeats the effects of the first.
 
         Example:
             run = client.agent("chat/ann").start(turn, "Hello", id=request_id)
@@ -2191,7 +2194,8 @@ class SyncAgent:
             A `RunHandle`, with which you can wait for the result, follow the output or cancel the run.
 
         Raises:
-            Invalid: The id belongs to a run of another workflow, or to one with other arguments (`KEY_REUSED`).
+            Invalid: The id belongs to a run of another workflow, or to one with other arguments or options
+                (`KEY_REUSED`). Durations are compared as they were given.
             Conflict: The agent is busy, and `if_busy` is `"reject"` (`AGENT_BUSY`).
             QuotaExceeded: The agent already has 1,000 runs that haven't ended.
             Undecided: The run may have been stored. Repeat the call with `id=error.metadata["idempotency_key"]`.

@@ -466,6 +466,8 @@ async def test_a_retry_continues_a_fallback_that_has_done_work(cluster, client, 
     with pytest.raises((ConnectionError, RuntimeError)):
         await client.agent("a").run(*call)
     mend("card", "mail")
+    async for failed in client.runs():
+        await client.agent("a").get_run(failed.id).retry()
     await client.agent("a").run(*call)
     assert [each for each in happened if not each.startswith("mended")] == FALLBACKS[kind][1]
 
