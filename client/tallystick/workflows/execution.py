@@ -275,11 +275,6 @@ class Execution:
         parts = self._scope, self.waits, self.suspension, self.cancellation, self.control.ending
         return WorkflowPermits(*parts, has_run_before=self._stored.has_run_before)
 
-    @property
-    def recurs(self) -> bool:
-        """Whether a schedule has started the run, or an earlier run of its own agent has."""
-        return bool(self.scheduled) or self._stored.parent.agent == self._stored.agent
-
     def has_read(self, seq: int) -> None:
         """Record that the code has read the state at a seq, which a retry needs again."""
         self._oldest_read = seq if self._oldest_read is None else min(self._oldest_read, seq)
