@@ -18,6 +18,7 @@ from tallystick.runs.decisions import Decision, Decisions
 from tallystick.runs.history import RunHistory, StoredCall
 from tallystick.runs.identity import call_name, call_parts, stored_label
 from tallystick.runs.lookalikes import replaced_marks
+from tallystick.runs.retries.skipped_work import is_of_other_work
 from tallystick.runs.scope import Scope
 
 CLASSES: Final = "$classes"
@@ -63,23 +64,9 @@ class Matching:
                 if scope.counts.take_if_free(call.digest, count := counts.popleft()):
                     return count
             name = call_name(self._run, call.label, call.digest, scope.counts.lowest_free(call.digest))
-            if (stored := self._history.find(name)) and self._is_of_other_work(call, stored):
+            if (stored := self._history.find(name)) and is_of_other_work(call, stored):
                 call.digest = digest_of([call.digest, "retry"])
         return scope.counts.next(call.digest)
-
-    def _is_of_other_work(self, call: Call, stored: StoredCall) -> bool:
-        """A retry goes another way, so only equal arguments show that it repeats a call from after its error."""
-        scope = call.caller.scope
-        if stored.id not in scope.run.replay.journal.cursor(scope).after_error or stored.origin.given == call.given:
-            return False
-        if scope.run.replay.after_error(scope).is_in_doubt(stored):
-            return False
-        has_twin = self._history.find(call_name(self._run, call.label, call.digest, 2)) is not None
-        if has_twin or not (call.step and call.step.identity):
-            return True
-        # A cleanup that meets its own kind may rely on the item that it names. So may a model call, because a better
-        # prompt is the usual reason for a retry.
-        return call.caller.handling is None if stored.origin.in_handler else not call.step.step.asks_model
 
     async def take_stored(self, call: Call) -> None:
         """Give a counted step the digest and the count of the stored call that it repeats, if those are others."""
@@ -153,7 +140,7 @@ class Matching:
             is_other = call_parts(each.name)[1] == call.digest or each.origin.module in call.twins
             is_known = not (each.is_old and needs_digests) and each.id not in self._decisions.drop
             is_equal = is_known and not is_other and ignored.issuperset(differing(call, each))
-            if is_equal and (ignored or not self._is_of_other_work(call, each)):
+            if is_equal and (ignored or not is_of_other_work(call, each)):
                 yield each
 
     def _with_arguments(self, scope: Scope, label: str) -> dict[tuple[str, str], deque[int]]:

@@ -23,7 +23,6 @@ from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
-from tallystick.runs.history import StoredCall
 from tallystick.runs.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.retries.skipped_work import SkippedWork, id_of, is_only_counted
@@ -79,7 +78,7 @@ class AfterError:
         self._writes = {each: note.seq for note in reversed(self._listings) for each in note.value.get("writes", ())}
         """These have the seq of the first note that lists the call, so a result with a higher seq is one of a retry."""
         self._once_given = ChainMap[str, str](*(note.value.get("once", {}) for note in self._listings))
-        self._skipped = SkippedWork(notes, self._listings) if self._listings else None
+        self.skipped = SkippedWork(notes, self._listings) if self._listings else None
 
     def note_calls(self, forgotten: Iterable[Note]) -> None:
         """Note the calls that have followed the failures which a retry forgets."""
@@ -130,19 +129,15 @@ class AfterError:
 
     async def own_count(self, call: Call) -> int:
         """Return a count for a call that must leave the next stored one to later work. Otherwise, return 0."""
-        if not self._skipped:
+        if not self.skipped:
             return 0
-        count = await self._skipped.own_count(call, self._newest_result_seq)
-        return count or (await self._skipped.own_count_in_task(call) if calling_task() in self._retrying else 0)
+        count = await self.skipped.own_count(call, self._newest_result_seq)
+        return count or (await self.skipped.own_count_in_task(call) if calling_task() in self._retrying else 0)
 
     def is_of_later_work(self, name: str) -> bool:
         """Return whether the stored call with this name belongs to work that the retry has yet to reach."""
         _, digest, count = call_parts(name)
-        return self._skipped is not None and self._skipped.is_early(id_of(digest, count), self._newest_result_seq)
-
-    def is_in_doubt(self, stored: StoredCall) -> bool:
-        """Return whether the code gets this call only for now, so that its next new call would hold the run."""
-        return self._skipped is not None and self._skipped.has_taken(stored)
+        return self.skipped is not None and self.skipped.is_early(id_of(digest, count), self._newest_result_seq)
 
     async def call_begins(self, call: Call) -> None:
         """Record a call that has been identified, and warn if it gets an outcome that the retry has overtaken."""
@@ -156,8 +151,8 @@ class AfterError:
             is_counted = call.step is not None and call.step.step.identified_by == ()
             about = may_be_repeated, is_value or is_cleanup, is_in_handler, is_counted, is_write, call.once_given
             self._seen.append(_Seen(next(self._clock), call_id, *about))
-        if self._skipped:
-            self._skipped.asked.add(call_id)
+        if self.skipped:
+            self.skipped.asked.add(call_id)
         if not call.has_outcome:
             return
         if call.once_given and self._had_other_arguments_after_error(call):

@@ -1,7 +1,8 @@
 """Give the work that an error has skipped its own calls in a retry, and not those of a batch's next item.
 
-That work lies in a gap, which begins at the failure. The gap ends at the first later call that had no equal one before
-it, since only the later work makes that call. A stored call belongs to later work, and not to the caller, if:
+If `identified_by` has made two calls equal, their other arguments decide, in `is_of_other_work`. Otherwise only the
+order can. The skipped work lies in a gap, which begins at the failure. The gap ends at the first later call that had no
+equal one before it, since only the later work makes that call. A stored call belongs to later work if:
 
 1. it came after the gap's end, which the code has yet to reach;
 2. it came before that end, and the code has made another call than that end after it; or
@@ -111,8 +112,8 @@ class SkippedWork:
         gaps = self._open_gaps(newest_result_seq)
         return any(gap.places.get(call_id, -1) > gap.end for gap in gaps)
 
-    def has_taken(self, stored: StoredCall) -> bool:
-        """Return whether a stored call is the last one that the code has taken in a gap."""
+    def is_in_doubt(self, stored: StoredCall) -> bool:
+        """Return whether the code gets a call only for now, so that its next new call would hold the run."""
         return any(each.id == stored.id for gaps in self._gaps if gaps for each in gaps[0].taken[-1:])
 
     def _open_gaps(self, newest_result_seq: float) -> Iterator[_Gap]:
@@ -178,6 +179,21 @@ class SkippedWork:
         if not repeats:
             self._notes.replace(AFTER_ERROR, gap.decision_key, {"repeats": False})
         await self._notes.write()
+
+
+def is_of_other_work(call: Call, stored: StoredCall) -> bool:
+    """A retry goes another way, so only equal arguments show that it repeats a call from after its error."""
+    scope, replay = call.caller.scope, call.caller.scope.run.replay
+    if stored.id not in replay.journal.cursor(scope).after_error or stored.origin.given == call.given:
+        return False
+    if (skipped := replay.after_error(scope).skipped) and skipped.is_in_doubt(stored):
+        return False  # A person is asked about the whole gap.
+    has_twin = replay.stored.find(call_name(scope.run.name, call.label, call.digest, 2)) is not None
+    if has_twin or not (call.step and call.step.identity):
+        return True
+    # A cleanup that meets its own kind may rely on the item that it names. So may a model call, because a better
+    # prompt is the usual reason for a retry.
+    return call.caller.handling is None if stored.origin.in_handler else not call.step.step.asks_model
 
 
 async def _is_new(call: Call, stored: StoredCall, key: str, extent: str) -> bool:
