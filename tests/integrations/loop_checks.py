@@ -49,6 +49,11 @@ def held(code):
     return pytest.raises(HeldError, match=f"^{code}:")
 
 
+def refused(reason):
+    """Expect `Invalid` with this reason."""
+    return pytest.raises(tallystick.Invalid, check=lambda error: error.reason == reason)
+
+
 async def check_not_held(run):
     if divergence := (await run.info()).divergence:
         raise HeldError(f"{divergence.code}: {divergence}")

@@ -1,16 +1,18 @@
-"""Warnings about a tool's lost change to the context, its lost question, and its time in a queue."""
+"""A tool's change to the context, and warnings about its lost question, and its time in a queue."""
 
+import argparse
 import asyncio
 import itertools
 import time
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
 import tallystick
 from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world
-from tests.integrations.loop_checks import PROGRAM, execute, held, pay_in_step, replayed, take_time
+from tests.integrations.loop_checks import PROGRAM, execute, held, refused, replayed, take_time
 from tests.integrations.subagent_limits import ONE
 from tests.simulated.workflows.harness import has_status
 
@@ -55,13 +57,22 @@ def adding(kind, shared):
     return {"method": shop.add, "shared": shared.add, "cache": shop.look, **closures}[kind]
 
 
-def adding_to(_context, _items=(30,)):
-    """Return a tool that changes this context. The underscores keep the check of captured variables out of it."""
+def changing(_change):
+    """Return a tool that calls this. The underscore keeps the check of captured variables out of it."""
 
     async def add() -> None:
-        _context.extend(_items)
+        _change()
 
     return add
+
+
+CHANGES = {
+    "list": (lambda deps: deps.items.append(30), "refused"),
+    "object": (lambda deps: deps.shop.cart.append(30), "refused"),
+    "private": (lambda deps: deps.shop._seen.append(30), "held"),
+    "cache": (lambda deps: deps.price_cache.update(tea=3), "done"),
+    "library": (lambda deps: deps.parser.add_argument("--tea"), "done"),
+}
 
 
 async def check_hold_for_shop(client, workflow, kind):
@@ -75,7 +86,6 @@ async def check_hold_for_shop(client, workflow, kind):
             await run.resolve("repeat")
         await run.result(timeout_s=600)
     assert [*world.bank] == ["order"]
-    assert ["has changed during" in each for each in (await run.info()).warnings] == [True] * is_lost
 
 
 class Account:
@@ -142,50 +152,31 @@ class ToolWarnings:
 
         await self.check_timeout_keeps_permit(endpoints, namespace, on_thread)
 
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("items", [[], [30]])
-    def test_a_replay_warns_if_it_skips_a_change_to_the_context(self, items):
+    @pytest.mark.parametrize("kind", CHANGES)
+    def test_a_change_to_the_context_is_never_lost_unnoticed(self, kind):
         async def body(_agent):
-            await self.call(adding_to(cart := [], items), cart)
+            deps = SimpleNamespace(items=[], shop=Shop(), price_cache={}, parser=argparse.ArgumentParser())
+            await self.call(changing(lambda: change(deps)), deps)
 
-        execute(body)
-        assert ["during the tool 'add'" in each for each in PROGRAM["warnings"]] == [True] * len(items)
+        change, outcome = CHANGES[kind]
+        with {"refused": refused("CHANGED_DEPENDENCIES"), "held": held("lost_change"), "done": nullcontext()}[outcome]:
+            execute(body)
 
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("ending", ["repeat", "cancel"])
-    @pytest.mark.parametrize("is_tool", [True, False])
-    def test_a_run_is_held_before_it_acts_on_a_context_without_such_a_change(self, is_tool, ending):
-        async def scenario(_cluster, client):
-            async with client.worker(replayed):
-                run = await client.agent("ann").start(replayed)
-                await is_held(run)
-                assert "lack what the tool 'add'" in (await anext(client.questions(holds=True))).value
-                assert not (charged or world.bank)
-                await (run.cancel() if ending == "cancel" else run.resolve("repeat"))
-                await has_status(run, "cancelled" if ending == "cancel" else "done")
+    def test_private_data_that_the_executions_share_may_change(self):
+        shop = Shop()
+        execute(lambda _: self.call(changing(lambda: shop._seen.append(30)), SimpleNamespace(shop=shop)))
+        assert shop._seen == [30]
 
-        charged = []
-        PROGRAM["body"] = self._shopping(charged, second_context=is_tool and (lambda cart: cart))
-        simulate(scenario)
-        assert charged == ([[]] if ending == "repeat" and is_tool else [])
-        assert list(world.bank.values()) == ([0] if ending == "repeat" else [])
-
-    @pytest.mark.long(keep=1)
-    @pytest.mark.parametrize("write", ["update", "send", "start"])
-    def test_it_is_also_held_before_it_writes_or_sends_what_such_a_context_has(self, write):
-        async def body(agent):
-            await self.call(adding_to(cart := []), cart)
-            await agent.sleep(60)
-            till = agent.client.agent("till")
-            if write == "start":
-                await till.start("charge", cart)
-            else:
-                await (agent.update if write == "update" else till.send)({"cart": cart})
+    def test_a_run_that_is_held_for_a_lost_change_can_be_cancelled(self):
+        async def body(_agent):
+            shop = Shop()
+            await self.call(changing(lambda: shop._seen.append(30)), shop)
 
         async def scenario(_cluster, client):
             async with client.worker(replayed):
-                await is_held(await client.agent("ann").start(replayed))
-                assert "lack what the tool 'add'" in (await anext(client.questions(holds=True))).value
+                await is_held(run := await client.agent("ann").start(replayed))
+                await run.cancel()
+                await has_status(run, "cancelled")
 
         PROGRAM["body"] = body
         simulate(scenario)
@@ -209,25 +200,6 @@ class ToolWarnings:
     @pytest.mark.parametrize("kind", KINDS_OF_BINDINGS)
     def test_a_run_is_held_if_the_tool_of_a_stored_turn_is_bound_to_another_item(self, kind):
         check_hold_for_other_item(kind, lambda _agent, refund: self.call(refund))
-
-    def test_a_lost_change_does_not_hold_a_turn_with_another_context(self):
-        execute(self._shopping(charged := [], second_context=lambda _cart: ["other"]))
-        assert len(charged) == 1
-
-    def _shopping(self, charged, second_context):
-        async def body(agent):
-            cart = []
-
-            async def charge() -> None:
-                charged.append(cart)
-
-            await self.call(adding_to(cart), cart)
-            await agent.sleep(60)
-            if second_context:
-                await self.call(charge, second_context(cart))
-            await pay_in_step(sum(cart))
-
-        return body
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_answered", [False, True])

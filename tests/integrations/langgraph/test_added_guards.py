@@ -123,12 +123,11 @@ def test_an_added_approval_for_each_call_is_asked():
     assert not world.bank
 
 
-def test_a_call_that_skips_other_added_middleware_gives_the_run_a_warning():
+def test_a_run_is_held_before_a_call_skips_other_added_middleware():
     async def then(_client, run, check):
+        assert ((await is_held(run)).divergence.code, world.bank, check.is_safe) == ("changed_graph", {}, False)
+        await run.resolve("repeat")
         await run.result(timeout_s=60)
-        (warning,) = (await run.info()).warnings
-        assert "Guard.after_model" in warning
-        assert check.is_safe
 
     after_deploy([], [Guard()], then)
     assert len(world.bank) == 1

@@ -1,7 +1,7 @@
 """A task that has caught the error of a tool, a subgraph or a `@task` gets that error again when it runs again."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from langchain_core.tools import tool
@@ -11,10 +11,9 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
-from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.durable_scenario import simulate
-from tests.integrations.loop_checks import PROGRAM, execute, replayed
+from tests.integrations.loop_checks import PROGRAM, execute, refused, replayed
 from tests.simulated.workflows.harness import killed_afterwards
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:`durability` has no effect")]
@@ -170,13 +169,15 @@ def test_the_retry_policy_of_a_node_repeats_the_failed_call(callee):
     async def checkout(_state):
         await CALLS[callee]()
 
-    run(checkout, {"retry_policy": RetryPolicy(retry_on=ValueError)})
-    assert made == ["declined", "card"]
+    gets_new_key = "subgraph" in callee
+    with refused("EFFECT_IN_DOUBT") if gets_new_key else nullcontext():
+        run(checkout, {"retry_policy": RetryPolicy(retry_on=ValueError)})
+    assert made == ["declined", *["card"] * (not gets_new_key)]
 
 
 @pytest.mark.long(keep=4)
 @pytest.mark.parametrize("declines", [2, 3])
-@pytest.mark.parametrize("callee", CALLS)
+@pytest.mark.parametrize("callee", [each for each in CALLS if "subgraph" not in each])  # That would get a new key.
 def test_each_attempt_of_a_loop_keeps_its_outcome(callee, declines):
     failures[:] = [ValueError()] * declines
 
@@ -313,7 +314,7 @@ def test_the_timeout_of_a_task_is_stored_like_its_error(is_caught):
 
 
 @pytest.mark.parametrize("callee", ["subgraph", "tool"])
-def test_a_run_warns_if_a_node_has_caught_an_interrupt(callee):
+def test_a_node_that_has_caught_an_interrupt_is_refused(callee):
     async def ask(state: dict) -> None:
         """Ask a person."""
         interrupt("Pay?")
@@ -322,8 +323,8 @@ def test_a_run_warns_if_a_node_has_caught_an_interrupt(callee):
         with suppress(Exception):
             await (graph_of(ask).ainvoke(HI) if callee == "subgraph" else tool(ask).ainvoke({"state": {}}))
 
-    run(checkout)
-    assert ["has caught an interrupt" in each for each in warnings()] == [True]
+    with refused("GRAPH_NOT_DURABLE"):
+        run(checkout)
 
 
 def doing(what, node="node", name=None, errors=()):
@@ -373,7 +374,7 @@ def test_a_subgraph_does_not_get_the_result_of_another(differ_in, is_declared):
     assert made == ["invoice"]
 
 
-def test_a_run_warns_if_a_node_invokes_a_failed_subgraph_again():
+def test_a_failed_subgraph_that_is_invoked_again_gets_no_new_key():
     subgraph = doing("card", errors=failures)
 
     async def checkout(_state):
@@ -381,12 +382,12 @@ def test_a_run_warns_if_a_node_invokes_a_failed_subgraph_again():
             with suppress(ValueError):
                 await subgraph.ainvoke(HI)
 
-    run(checkout)
-    assert made == ["card", "card"]
-    assert ["with the input of a failed one" in each for each in warnings()] == [True]
+    with refused("EFFECT_IN_DOUBT"):
+        run(checkout)
+    assert made == ["card"]
 
 
-def test_a_run_warns_if_a_task_in_a_subgraph_gets_the_result_for_another_input():
+def test_a_task_in_a_subgraph_does_not_get_the_result_for_another_input():
     invoices = ["second", "first"]
 
     @task
@@ -397,10 +398,6 @@ def test_a_run_warns_if_a_task_in_a_subgraph_gets_the_result_for_another_input()
         await pay(invoices.pop())
         await tallystick.current_run().agent.sleep(20)
 
-    run(graph_of(settle))
-    if is_at_least("langgraph", "1.3"):
-        assert made == ["first"]
-        assert ["another input than before" in each for each in warnings()] == [True]
-    else:  # It runs the finished task again, and the run warns of that too.
-        assert made == ["first", "second"]
-        assert sorted("another input than before" in each for each in warnings()) == [False, True]
+    with refused("EFFECT_IN_DOUBT"):
+        run(graph_of(settle))
+    assert made == ["first"]

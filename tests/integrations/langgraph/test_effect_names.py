@@ -134,9 +134,9 @@ def test_equal_tool_calls_with_different_effects_are_refused(saver, bank):
 
 
 @needs_ids
-def test_different_tool_calls_make_equal_effects_with_a_warning(saver, bank, caplog):
+def test_different_tool_calls_make_equal_effects_of_their_own(saver, bank):
     tools(saver, lambda invoice: once("charge", bank.charge, 30)).invoke(asking(7, 8), thread())
-    assert (bank, caplog.text.count("for a further effect")) == ([30, 30], 1)
+    assert bank == [30, 30]
 
 
 def add_all(messages, writes):
@@ -274,18 +274,20 @@ def test_a_second_effect_in_a_loop_is_refused_in_each_execution(saver, bank, mak
     assert (receipts, bank) == (["paid 7"] * 2, [7])
 
 
-def test_the_functional_api_has_a_name_in_each_task(saver, bank):
+def test_the_functional_api_has_a_name_for_its_entrypoint_and_one_for_its_tasks(saver, bank):
     pay = task(lambda invoice: once("charge", bank.charge, invoice), name="pay")
 
     @entrypoint(checkpointer=saver)
     def main(_):
         once("charge", bank.charge, 1)
-        assert [each.result() for each in [pay(7), pay(7)]] == ["paid 7"] * 2
+        assert pay(7).result() == "paid 7"
+        with pytest.raises(Invalid):
+            pay(8).result()
         once("charge", bank.charge, 2)
 
     with pytest.raises(Invalid, match=IN_USE):
         main.invoke(0, thread())
-    assert bank == [1, 7, 7]
+    assert bank == [1, 7]
 
 
 def test_a_refused_call_stays_refused_when_it_comes_first(new_saver, bank):

@@ -1,4 +1,4 @@
-"""Calls of `once` that may or may not be retries: none is skipped or made again without an error or a warning."""
+"""Calls of `once` that may or may not be retries: none is skipped or made again."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
-from decimal import Decimal
-from functools import partial
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -21,9 +19,7 @@ from tallystick import Invalid
 from tallystick.integrations.langgraph import aonce, once
 from tests.integrations.langgraph.graphs import Log, chain, thread
 from tests.integrations.langgraph.test_effect_names import AT_ONCE, IN_USE, Bank, Model, asking, pay_tool
-
-AGAIN = "uses the name 'charge' in more than one subgraph run or task"
-SAME = "already called in this execution of its node"
+from tests.integrations.loop_checks import refused
 
 
 @pytest.fixture
@@ -71,35 +67,34 @@ AROUND = {
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_nested", [False, True], ids=["graph", "nested"])
 @pytest.mark.parametrize("shape", AROUND)
-def test_a_retry_around_a_subgraph_or_task_warns_before_it_repeats_the_effect(saver, bank, caplog, shape, is_nested):
-    warned, charge = [], bank.charge
-    bank.charge = lambda *args: [warned.append(AGAIN in caplog.text), charge(*args)]
+def test_a_retry_around_a_subgraph_or_task_is_refused_before_it_repeats_the_effect(saver, bank, shape, is_nested):
     node = AROUND[shape](paying_and_failing_once(bank))
     graph = chain(saver, outer=retried(None, node)) if is_nested else retried(saver, node)
-    graph.invoke({"log": []}, thread())
-    assert (bank, warned) == ([7, 7], [False, True])
+    with refused("EFFECT_IN_DOUBT"):
+        graph.invoke({"log": []}, thread())
+    assert bank == [7]
 
 
 @pytest.mark.long(keep=2)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("shape", ["subgraph", "task", "subgraph in task", "task in subgraph"])
-def test_a_run_that_fails_and_is_continued_keeps_its_nested_effect(new_saver, bank, caplog, shape):
+def test_a_run_that_fails_and_is_continued_keeps_its_nested_effect(new_saver, bank, shape):
     node = AROUND[shape](paying_and_failing_once(bank))
     with pytest.raises(ConnectionError):
         chain(new_saver(), node=node).invoke({"log": []}, thread())
     chain(new_saver(), node=node).invoke(None, thread())
-    assert (bank, AGAIN in caplog.text) == ([7], False)
+    assert bank == [7]
 
 
 @pytest.mark.parametrize("is_task", [False, True], ids=["subgraph", "task"])
-def test_a_retry_of_the_innermost_node_or_task_keeps_its_effect(saver, bank, caplog, is_task):
+def test_a_retry_of_the_innermost_node_or_task_keeps_its_effect(saver, bank, is_task):
     pay = paying_and_failing_once(bank)
     node = (lambda state: task(pay, retry_policy=AT_ONCE)(state).result()) if is_task else retried(None, pay)
     chain(saver, node=node).invoke({"log": []}, thread())
-    assert (bank, AGAIN in caplog.text) == ([7], False)
+    assert bank == [7]
 
 
-def test_another_saver_warns_when_it_continues_the_attempt_that_had_failed(new_saver, bank, caplog):
+def test_another_saver_pays_no_second_time_when_it_continues_the_attempt_that_had_failed(new_saver, bank):
     attempts = itertools.count()
 
     def pay(_state):
@@ -109,12 +104,12 @@ def test_another_saver_warns_when_it_continues_the_attempt_that_had_failed(new_s
         interrupt("?")
 
     retried(new_saver(), in_subgraph(pay)).invoke({"log": []}, thread())
-    assert (bank, AGAIN in caplog.text) == ([7], False)
+    assert bank == [7]
     retried(new_saver(), in_subgraph(pay)).invoke(Command(resume="ok"), thread())
-    assert (bank, AGAIN in caplog.text) == ([7, 7], True)
+    assert bank == [7]
 
 
-def test_a_retried_tool_that_invokes_a_subgraph_warns(saver, bank, caplog):
+def test_a_retried_tool_that_invokes_a_subgraph_pays_once(saver, bank):
     agents, run = pytest.importorskip("langchain.agents"), in_subgraph(paying_and_failing_once(bank))
 
     def pay(invoice: int):
@@ -123,11 +118,11 @@ def test_a_retried_tool_that_invokes_a_subgraph_warns(saver, bank, caplog):
     model = Model(messages=iter([*asking(7)["messages"], AIMessage("Done.")]))
     retry = agents.middleware.ToolRetryMiddleware(initial_delay=0, jitter=False)
     agents.create_agent(model, [pay_tool(pay)], middleware=[retry], checkpointer=saver).invoke(asking(), thread())
-    assert (bank, caplog.text.count(AGAIN)) == ([7, 7], 1)
+    assert bank == [7]
 
 
 @pytest.mark.slow
-def test_sends_steps_turns_and_distinct_names_cause_no_warning(saver, bank, caplog):
+def test_sends_steps_turns_and_distinct_names_are_other_effects(saver, bank, caplog):
     def pay(_state):
         once("charge", bank.charge, 7)
 
@@ -175,18 +170,19 @@ def test_an_equal_call_from_another_thread_is_refused_while_the_effect_runs(save
     assert (chain(saver, node=node).invoke({"log": []}, thread()), bank) == ({"log": ["paid 7"]}, [7])
 
 
-def test_a_later_call_that_looks_equal_gets_the_recorded_result_with_a_warning(saver, bank, caplog):
+def test_a_later_call_whose_function_has_captured_other_values_is_refused(saver, bank):
     order = {}
 
     def charge():
         return bank.charge(order["invoice"])
 
     graph = chain(saver, node=lambda _: {"log": [order.update(invoice=n) or once("charge", charge) for n in (7, 8)]})
-    assert (graph.invoke({"log": []}, thread()), bank) == ({"log": ["paid 7"] * 2}, [7])
-    assert (caplog.text.count(SAME), "give it a name of its own" in caplog.text) == (1, True)
+    with refused("EFFECT_IN_DOUBT"):
+        graph.invoke({"log": []}, thread())
+    assert bank == [7]
 
 
-def test_a_call_may_follow_one_that_was_cancelled(saver, bank, caplog):
+def test_a_call_may_follow_one_that_was_cancelled(saver, bank):
     async def node(_state):
         is_running = asyncio.Event()
 
@@ -204,37 +200,13 @@ def test_a_call_may_follow_one_that_was_cancelled(saver, bank, caplog):
         return {"log": [await aonce("charge", charge, on_ambiguous="retry")]}
 
     found = asyncio.run(chain(saver, node=node).ainvoke({"log": []}, thread()))
-    assert (found, bank, SAME in caplog.text) == ({"log": ["paid 7"]}, [7], False)
+    assert (found, bank) == ({"log": ["paid 7"]}, [7])
 
 
-class Invoice:
-    def __init__(self, number):
-        self._number, self.lock, self.itself = Decimal(number), threading.Lock(), self
-
-    def pay(self):
-        return str(self._number)
-
-
-HIDDEN = {
-    "closure": lambda n: [lambda: str(n)],
-    "default": lambda n: [lambda n=n: str(n)],
-    "partial": lambda n: [partial(str, n)],
-    "method": lambda n: [Invoice(n).pay],
-    "object": lambda n: [Invoice.pay, Invoice(n)],
-}
-
-
-@pytest.mark.parametrize("shape", HIDDEN)
-def test_a_value_that_is_no_json_argument_warns_only_if_it_has_changed(saver, caplog, shape):
-    invoices, seen = [7, 7, 8], []
-
-    def node(_state):
-        seen.append((once("charge", *HIDDEN[shape](invoices.pop(0))), "first called with" in caplog.text))
-        interrupt("?")
-
-    for given in ({"log": []}, None, None):
-        chain(saver, node=node).invoke(given, thread())
-    assert seen == [("7", False), ("7", False), ("7", True)]
+def test_a_loop_that_retries_what_follows_an_effect_gets_the_recorded_result(saver, bank):
+    graph = chain(saver, node=lambda _: {"log": [once("charge", bank.charge, 7) for _ in range(2)]})
+    assert graph.invoke({"log": []}, thread()) == {"log": ["paid 7"] * 2}
+    assert bank == [7]
 
 
 def test_aonce_without_await_is_no_condition(bank):

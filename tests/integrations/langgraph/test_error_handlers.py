@@ -1,6 +1,7 @@
 """The `error_handler` of a node behaves like an `except` block across waits, crashes and retries."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from langgraph.errors import NodeError
@@ -26,7 +27,7 @@ from tests.integrations.langgraph.test_caught_errors import (
     warnings,
     with_key,
 )
-from tests.integrations.loop_checks import execute
+from tests.integrations.loop_checks import execute, refused
 
 pytestmark = pytest.mark.slow
 from_1_3 = pytest.mark.skipif(not is_at_least("langgraph", "1.3"), reason="LangGraph 1.2 doesn't continue handlers")
@@ -184,14 +185,16 @@ REPEATED = {
 @from_1_3
 @pytest.mark.parametrize("node", REPEATED)
 @pytest.mark.parametrize("pause_s", [0, 20])
-def test_a_run_warns_if_a_handler_leads_back_to_a_node_that_had_begun_an_effect(node, pause_s):
+def test_a_handler_may_lead_back_to_a_node_only_if_that_had_begun_no_effect(node, pause_s):
     async def handler(_state):
         await tallystick.current_run().agent.sleep(pause_s)
         return Command(goto="node")
 
-    run(REPEATED[node](), {"error_handler": handler})
-    assert [each for each in made if each != "invoice"] == ["declined", "card"]
-    assert ["runs again after its error_handler" in each for each in warnings()] == [True] * (node != "no effect yet")
+    is_safe = node == "no effect yet"
+    with nullcontext() if is_safe else refused("EFFECT_IN_DOUBT"):
+        run(REPEATED[node](), {"error_handler": handler})
+    assert [each for each in made if each != "invoice"] == ["declined", *["card"] * is_safe]
+    assert made.count("invoice") <= 1
 
 
 @from_1_3
@@ -208,7 +211,7 @@ def test_a_handled_error_gives_no_warning_for_a_parallel_task_or_a_later_turn():
 
     async def body(agent):
         for _ in range(2):
-            await run_graph(agent, graph, HI)
+            await run_graph(agent, graph, HI, {"configurable": {"thread_id": "ann"}})
 
     execute(body)
     assert (sorted(made), warnings()) == (["apology", "card", "card", "card", "declined"], [])

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 from typing import Annotated
 
 import pytest
@@ -12,8 +13,9 @@ from langgraph.types import interrupt
 
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
+from tests.integrations.deploys import repeat_until_it_goes_on
 from tests.integrations.durable_scenario import simulate
-from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, take_time
+from tests.integrations.loop_checks import PROGRAM, execute, pay_in_step, refused, take_time
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -135,13 +137,13 @@ def test_a_field_outlasts_a_graph_that_does_not_know_it(saver, durability):
     assert state["cart"] == ["apple", "plum"]
 
 
-def test_an_untracked_field_gives_a_warning():
+def test_an_untracked_field_is_refused():
     class State(MessagesState):
         found: Annotated[list, UntrackedValue]
 
     graph = StateGraph(State).add_node("search", node("search", found=["a"])).add_edge(START, "search").compile()
-    execute(lambda agent: run_graph(agent, graph, {"messages": [("user", "hi")]}))
-    assert ["'found' of the graph" in each for each in PROGRAM["warnings"]] == [True]
+    with refused("GRAPH_NOT_DURABLE"):
+        execute(lambda agent: run_graph(agent, graph, {"messages": [("user", "hi")]}))
 
 
 @pytest.mark.parametrize(("cart", "lost"), [([("apple", 2)], "tuple"), (Counter("ab"), "Counter"), ([["apple"]], "")])
@@ -217,7 +219,8 @@ def test_that_subgraph_gets_its_input_when_the_outer_graph_continues(way, is_nod
         return {"cart": (await inner.ainvoke({"messages": [("user", said(state))]}))["cart"]}
 
     async def body(agent):
-        return [(await run_graph(agent, outer, {"messages": [("user", each)]}))["cart"] for each in ("one", "two", "3")]
+        turn = partial(run_graph, agent, outer, config={"configurable": {"thread_id": "ann"}})
+        return [(await turn({"messages": [("user", each)]}))["cart"] for each in ("one", "two", "3")]
 
     ran.clear()
     inner = StateGraph(Shop).add_node(reply).add_edge(START, "reply").compile(checkpointer=True)
@@ -252,7 +255,7 @@ def test_it_gets_each_input_of_one_turn_once(fails_first):
 
 
 @pytest.mark.parametrize("is_of_this_turn", [True, False])
-def test_a_deploy_that_removes_a_field_of_an_open_turn_gives_a_warning(is_of_this_turn):
+def test_a_deploy_that_removes_a_field_of_an_open_turn_holds_the_run(is_of_this_turn):
     async def add(state):
         return {"cart": ["apple"]} if is_of_this_turn or said(state) == "hi" else {}
 
@@ -265,11 +268,11 @@ def test_a_deploy_that_removes_a_field_of_an_open_turn_gives_a_warning(is_of_thi
             await has_status(run := await client.agent("ann").start(turn, "buy"), "waiting")
             deploy(MessagesState)
             await client.answer((await anext(client.questions())).id, value=True)
+            assert await repeat_until_it_goes_on(run) == ["changed_graph"] * is_of_this_turn
             await run.result()
-        return (await run.info()).warnings
 
     deploy(Shop)
-    assert ["has written the field 'cart'" in each for each in simulate(scenario)] == [True] * is_of_this_turn
+    simulate(scenario)
 
 
 def test_a_turn_warns_if_it_drops_an_interrupt_from_before_run_graph():

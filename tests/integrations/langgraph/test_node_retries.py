@@ -173,12 +173,10 @@ def test_a_verdict_on_an_earlier_reply_is_not_used():
     async def scenario(_cluster, client):
         async with client.worker(judged):
             run = await client.agent("ann").start(judged)
-            return await run.result(), (await run.info()).warnings
+            return await run.result()
 
     errors, model = [ConnectionError()], FakeListChatModel(responses=["first", "second"])
-    has_finished, warnings = simulate(scenario)
-    assert not has_finished
-    assert ["another input than before" in each for each in warnings] == [True]
+    assert not simulate(scenario)
 
 
 def test_a_node_keeps_an_error_whose_fallback_a_bad_deploy_has_not_reached():

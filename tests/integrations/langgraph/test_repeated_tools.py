@@ -20,7 +20,7 @@ from tests.integrations.deploys import is_held
 from tests.integrations.dropped_effects import ATTEMPTS, DroppedEffects, fail_slowly, with_own_key
 from tests.integrations.durable_scenario import simulate, world
 from tests.integrations.langgraph.test_node_retries import HI, graph_of
-from tests.integrations.loop_checks import PROGRAM, execute, held, pay_in_step, replayed, take_time
+from tests.integrations.loop_checks import PROGRAM, execute, held, pay_in_step, refused, replayed, take_time
 from tests.simulated.workflows.harness import has_status
 
 pytestmark = pytest.mark.slow
@@ -135,15 +135,16 @@ def test_the_calls_that_followed_a_retried_error_are_not_missed(place, is_retrie
     assert not errors
 
 
-def test_the_run_has_a_warning_if_a_retry_of_langgraph_gives_a_task_a_new_key():
+def test_a_retry_of_langgraph_gives_a_task_no_new_key():
     async def node(_state):
         await task(with_own_key)(1)
         if len(world.bank) == 1:
             raise ConnectionError
 
     graph = StateGraph(MessagesState).add_node(node, retry_policy=RetryPolicy()).add_edge(START, "node").compile()
-    execute(lambda agent: run_graph(agent, graph, {"messages": []}))
-    assert ["its effects get new keys" in each for each in PROGRAM["warnings"]] == [True]
+    with refused("EFFECT_IN_DOUBT"):
+        execute(lambda agent: run_graph(agent, graph, {"messages": []}))
+    assert len(world.bank) == 1
 
 
 def test_a_node_that_drops_some_of_its_calls_is_held():
@@ -185,10 +186,11 @@ def test_but_it_may_follow_its_earlier_call_with_a_new_one():
     assert (list(world.bank.values()), PROGRAM["warnings"]) == ([1, 2], ())
 
 
-def test_a_call_with_an_id_keeps_its_key_and_warns_of_other_arguments():
-    execute(run_attempts(lambda: pay.ainvoke(call_of(1)), lambda: pay.ainvoke(call_of(2))))
+@pytest.mark.parametrize("retries", [0, 1])
+def test_a_call_with_an_id_gets_its_key_for_other_arguments_only_in_a_retry(retries):
+    with nullcontext() if retries else refused("EFFECT_IN_DOUBT"):
+        execute(run_attempts(lambda: pay.ainvoke(call_of(1)), lambda: pay.ainvoke(call_of(2))), retries=retries)
     assert list(world.bank.values()) == [1]
-    assert ["same effect_key but other arguments" in each for each in PROGRAM["warnings"]] == [True]
 
 
 def test_calls_that_share_an_id_keep_their_keys_in_any_order():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import operator
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Annotated, TypedDict
 
@@ -26,6 +27,7 @@ from tests.integrations import durable_scenario as shared
 from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import Message, simulate, world
 from tests.integrations.langgraph.graphs import thread
+from tests.integrations.loop_checks import execute, refused
 from tests.integrations.tool_warnings import (
     KINDS_OF_BINDINGS,
     KINDS_OF_SHOPS,
@@ -241,7 +243,7 @@ async def fails_once():
 @pytest.mark.filterwarnings("ignore:`durability` has no effect")
 @pytest.mark.long(keep=2)
 @pytest.mark.parametrize("place", ["graph", "subgraph", "subgraph without checkpoints", "entrypoint"])
-def test_equal_payments_in_two_tasks_both_happen_once(place, caplog):
+def test_equal_payments_in_two_tasks_both_happen_once(place):
     calls = [lambda: charge(9), fails_once, lambda: charge(9)]
     inner = sequence(*calls, checkpointer=False if "without" in place else None)
 
@@ -261,7 +263,6 @@ def test_equal_payments_in_two_tasks_both_happen_once(place, caplog):
 
     assert "[1, None, 2]" in str(ended.result)
     assert ([world.begun[key] for key in world.bank], ended.output) == ([1, 1], [2])
-    assert len([each for each in caplog.records if each.levelname == "WARNING"]) == 1
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
@@ -459,14 +460,14 @@ def test_retention_keeps_the_turns_of_a_run_until_it_has_ended():
 
 def test_a_run_is_held_before_its_graph_continues_without_a_change_to_the_context():
     async def add():
-        get_runtime().context["cart"].append("book")
+        get_runtime().context._cart.append("book")
 
     async def ask():
         return interrupt("Buy?")
 
     @tallystick.workflow
     async def shop(agent):
-        await run_graph(agent, sequence(add, ask), {"log": []}, context={"cart": []})
+        await run_graph(agent, sequence(add, ask), {"log": []}, context=SimpleNamespace(_cart=[]))
 
     async def scenario(_cluster, client):
         async with client.worker(shop):
@@ -511,18 +512,14 @@ def test_a_stored_turn_is_held_if_its_tool_is_bound_to_another_item(kind):
     check_hold_for_other_item(kind, call_refund)
 
 
-def test_a_node_that_changes_a_captured_variable_gets_a_warning(caplog):
-    @tallystick.workflow
-    async def fills_trolley(agent):
-        trolley = []
+@pytest.mark.parametrize("name", ["items", "cache"])
+def test_a_node_that_changes_the_context_is_refused(name):
+    async def add(_state, runtime):
+        getattr(runtime.context, name).append("book")
 
-        async def add(_state):
-            trolley.append("book")
-
-        await run_graph(agent, StateGraph(MessagesState).add_sequence([add]).add_edge(START, "add").compile(), {})
-
-    simulate(lambda _cluster, client: client.agent("ann").run(fills_trolley))
-    assert "variable trolley has changed during a graph's task" in caplog.text
+    graph = StateGraph(MessagesState).add_sequence([add]).add_edge(START, "add").compile()
+    with refused("CHANGED_DEPENDENCIES") if name == "items" else nullcontext():
+        execute(lambda agent: run_graph(agent, graph, {}, context=SimpleNamespace(**{name: []})))
 
 
 def test_a_replay_is_held_if_its_output_was_removed():
@@ -550,14 +547,14 @@ def test_the_turn_after_a_failure_has_the_results_of_finished_tools():
 
 
 @pytest.mark.parametrize("writes", [False, True])
-def test_a_node_that_writes_to_another_agent_gets_a_warning_but_the_saver_does_not(writes, caplog):
+def test_a_node_may_not_write_to_another_agent_although_the_saver_does(writes):
     async def tell_bob():
         if writes:
             await tallystick.current_run().agent.client.agent("bob").update({"told": True})
 
     deploy(sequence(tell_bob))
-    outcome(job)
-    assert ("writes another agent" in caplog.text) == writes
+    with refused("NOT_RECORDED") if writes else nullcontext():
+        outcome(job)
 
 
 @pytest.mark.parametrize("key", [None, "first try"])

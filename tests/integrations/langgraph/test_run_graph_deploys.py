@@ -200,7 +200,7 @@ def test_a_no_stops_a_tool_or_task_that_has_lost_its_own_question(graph, new, co
 @pytest.mark.long(keep=2)
 @pytest.mark.parametrize("is_cycle", [False, True])
 @pytest.mark.parametrize("at", [0, 1, 2])
-def test_a_turn_warns_if_it_skips_a_node_that_was_added_directly_before_its_place(at, is_cycle):
+def test_a_turn_is_held_before_it_skips_a_node_that_was_added_directly_before_its_place(at, is_cycle):
     names = ["review", "pay"]
 
     async def scenario(_cluster, client):
@@ -209,10 +209,12 @@ def test_a_turn_warns_if_it_skips_a_node_that_was_added_directly_before_its_plac
             await has_status(run := await client.agent("ann").start(job), "waiting")
             deploy(path(*names[:at], "guard", *names[at:], is_cycle=is_cycle))
             await answer_next(client, run, answer=True)
+            if at == 0:
+                assert ((await is_held(run)).divergence.code, world.bank) == ("changed_graph", {})
+                await run.resolve("repeat")
             await run.result(timeout_s=60)
-        return (await run.info()).warnings
 
-    assert ["'guard' was added" in each for each in simulate(scenario)] == [True] * (at == 0)
+    simulate(scenario)
     assert len(world.bank) == 1
 
 
@@ -484,17 +486,8 @@ def test_a_node_that_waits_after_a_join_is_not_skipped(around, new):
     assert len(world.bank) == 1
 
 
-def test_the_calls_of_a_subagent_that_skip_added_middleware_give_the_run_a_warning():
-    async def scenario(_cluster, client):
-        async with client.worker(job):
-            await has_status(run := await client.agent("ann").start(job), "waiting")
-            deploy(delegating("A", hook="aafter_model"))
-            await answer_next(client, run, lambda _: True)
-            await run.result(timeout_s=60)
-        return (await run.info()).warnings
-
-    deploy(delegating())
-    assert ["A.after_model was added to a subagent" in each for each in simulate(scenario)] == [True]
+def test_the_calls_of_a_subagent_do_not_skip_added_middleware():
+    refused(delegating(), delegating("A", hook="aafter_model"), "EFFECT_IN_DOUBT", answer=lambda _: True)
 
 
 def sending(name):
@@ -665,11 +658,12 @@ def test_the_check_names_the_question_of_an_interrupted_node_as_unchecked():
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.parametrize("around", [lambda graph: graph, in_tool])
-@pytest.mark.parametrize(("new", "is_moved"), [(("review", "fulfil"), True), (("renamed", "review", "ship"), False)])
-def test_a_turn_warns_if_a_later_node_may_have_taken_over_a_finished_one(around, new, is_moved):
-    deploy(around(path("pay", "review", "ship")))
-    ended = outcome(job, answers=[lambda _: deploy(around(path(*new, fulfil=pay, renamed=pay))) or True])
-    assert len(world.bank) == 1 + is_moved
-    [warning] = ended.warnings
-    assert ("the node 'pay' was removed" if is_moved else "the node 'renamed' was added") in warning
+@pytest.mark.parametrize("is_in_tool", [False, True])
+@pytest.mark.parametrize("names", [("review", "fulfil"), ("renamed", "review", "ship")])
+def test_a_turn_stops_if_another_node_may_have_taken_over_a_finished_one(is_in_tool, names):
+    old, new = path("pay", "review", "ship"), path(*names, fulfil=pay, renamed=pay)
+    if is_in_tool:
+        refused(in_tool(old), in_tool(new), "EFFECT_IN_DOUBT")
+    else:
+        held(old, new, "changed_graph", answer=True)
+    assert len(world.bank) == 1

@@ -88,13 +88,6 @@ async def test_the_calls_of_a_graph_wait_for_permits(endpoints, namespace):
             await client.agent("blocking").run(limited_turn, "blocks_loop")
 
 
-async def test_a_limit_that_no_model_call_has_used_gets_a_warning(endpoints, namespace, caplog):
-    async with tallystick.connect(endpoints, namespace=namespace, timeout_s=60) as client:
-        for node, warnings in ("awaits", 0), ("uses_tool", 1):
-            await client.agent(node).run(limited_turn, node)
-            assert caplog.text.count("without calling a LangChain model") == warnings
-
-
 CHAIN = RunnableLambda(str) | MODEL | StrOutputParser()
 
 

@@ -1,6 +1,7 @@
 """Which earlier turns a graph continues under `run_graph`."""
 
 import operator
+from contextlib import nullcontext
 from typing import Annotated, TypedDict
 
 import pytest
@@ -10,8 +11,9 @@ import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.integrations.durable_scenario import simulate
 from tests.integrations.langgraph.test_run_graph import deploy, deployed
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import execute, refused
 from tests.simulated.workflows.harness import has_status
+from tests.wait import until
 
 pytestmark = pytest.mark.slow
 
@@ -84,82 +86,79 @@ def test_a_named_thread_has_memory():
 @pytest.mark.parametrize(
     "make_graph", [lambda _: billing(ChatWithInvoices), lambda client: billing(checkpointer=TallystickSaver(client))]
 )
-def test_an_empty_input_that_resets_nothing_gives_a_warning(make_graph):
-    due, (warning,) = two_nights(make_graph)
-    assert due == ["Monday", "Tuesday"]
-    assert "has an empty 'due'" in warning
+def test_an_empty_input_that_would_reset_nothing_is_refused(make_graph):
+    with refused("SHARED_THREAD"):
+        two_nights(make_graph)
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize(
-    ("options", "warnings"), [({}, 1), ({"key": "writer"}, 0), ({"config": {"configurable": {"thread_id": "ann"}}}, 0)]
-)
-def test_two_graphs_of_one_run_share_the_default_thread_only_with_a_warning(options, warnings):
-    async def body(agent):
-        await run_graph(agent, chat("triage"), {"messages": [("user", "Is this fraud?")]})
-        await run_graph(agent, chat("writer"), {"messages": [("user", "Greet the customer.")]}, **options)
-
-    execute(body)
-    assert ["continues the thread of another graph" in each for each in PROGRAM["warnings"]] == [True] * warnings
+NAMED = {"config": {"configurable": {"thread_id": "ann"}}}
 
 
-CARRIED_OVER = "continues the default thread"
+@tallystick.step
+async def talk_in_step(_item):
+    return await talk(tallystick.current_run().agent, "writer")
+
+
+async def talk(agent, name, **options):
+    return len((await run_graph(agent, chat(name), {"messages": [("user", "Go.")]}, **options))["messages"])
 
 
 @pytest.mark.parametrize(
-    ("options", "asks", "counts", "warnings"),
-    [
-        (lambda _item: {}, False, [2, 4], 1),
-        (lambda _item: {}, True, [2, 4], 0),
-        (lambda item: {"key": item}, False, [2, 2], 0),
-        (lambda _item: {"config": {"configurable": {"thread_id": "ann"}}}, False, [2, 4], 0),
-    ],
-    ids=["items", "chat", "keys", "named thread"],
+    ("options", "counts"),
+    [([{}, {}], None), ([{"key": 1}] * 2, None), ([{"key": 1}, {"key": 2}], [2, 2]), ([NAMED] * 2, [2, 4])],
+    ids=["default", "one key", "two keys", "named thread"],
 )
-def test_a_loop_warns_if_one_item_gets_the_messages_of_another(options, asks, counts, warnings, caplog):
+def test_a_run_has_only_one_turn_on_a_default_thread(options, counts):
     async def body(agent):
-        seen = []
-        for item in ("first", "second"):
-            if asks:
-                await agent.ask(f"What is {item}?")
-            state = await run_graph(agent, chat("writer"), {"messages": [("user", item)]}, **options(item))
-            seen.append(len(state["messages"]))
-        return seen
+        first = await talk(agent, "writer", **options[0])
+        await agent.sleep(60)
+        return [first, await talk(agent, "writer", **options[1])]
 
-    assert execute(body, answers=[True] * 2 * asks) == counts
-    assert caplog.text.count(CARRIED_OVER) == warnings
+    with nullcontext() if counts else refused("SHARED_THREAD"):
+        assert execute(body) == counts
 
 
-@pytest.mark.parametrize("key", [None, "item"])
-def test_a_key_that_comes_again_in_another_run_gives_a_warning(key):
-    @tallystick.workflow
-    async def job(agent, key):
-        await run_graph(agent, chat("writer"), {"messages": [("user", "Go.")]}, key=key)
+def test_that_includes_a_turn_in_a_step_which_the_replay_skips():
+    async def body(agent):
+        await talk_in_step(1)
+        await agent.sleep(60)
+        await talk_in_step(2)
 
+    with refused("SHARED_THREAD"):
+        execute(body)
+
+
+@tallystick.workflow
+async def talking(agent, name, options):
+    return await talk(agent, name, **options)
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "is_continued"),
+    [("payroll", {}, True), ("news", {}, False), ("news", NAMED, True), ("payroll", {"key": "item"}, False)],
+)
+def test_a_later_run_continues_a_default_thread_only_with_the_same_graph_and_no_key(name, options, is_continued):
     async def scenario(_cluster, client):
-        async with client.worker(job):
-            for _ in range(2):
-                await (run := await client.agent("jobs").start(job, key)).result()
-        return (await run.info()).warnings
+        await client.agent("ann").run(talking, "payroll", options)
+        return await client.agent("ann").run(talking, name, options)
 
-    assert [CARRIED_OVER in each for each in simulate(scenario)] == [True] * bool(key)
+    with nullcontext() if is_continued else refused("SHARED_THREAD"):
+        assert simulate(scenario) == 4
 
 
-def test_the_graph_of_another_run_gives_that_warning_too():
-    @tallystick.workflow
-    async def job(agent, name):
-        await run_graph(agent, chat(name), {"messages": [("user", name)]})
-
-    async def warnings_of(run):
-        await run.result()
-        return len((await run.info()).warnings)
-
+def test_a_scheduled_run_does_not_continue_a_default_thread():
     async def scenario(_cluster, client):
-        async with client.worker(job):
-            names = ["payroll", "payroll", "newsletter"]
-            return [await warnings_of(await client.agent("jobs").start(job, name)) for name in names]
+        async def failed():
+            return [each async for each in client.runs() if each.status == "failed"]
 
-    assert simulate(scenario) == [0, 0, 1]
+        async with client.worker(talking):
+            await client.agent("ann").run(talking, "news", {})
+            await client.agent("ann").schedule("often", talking, "news", {}, cron="* * * * *")
+            await until(failed, within_s=150)
+            await client.agent("ann").get_run((await failed())[0].id).result()
+
+    with refused("SHARED_THREAD"):
+        simulate(scenario)
 
 
 @pytest.mark.parametrize("is_child_first", [False, True])

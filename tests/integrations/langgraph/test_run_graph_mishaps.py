@@ -446,12 +446,12 @@ async def test_a_node_with_model_and_tool_warns_and_keeps_the_key(ann, caplog):
     assert "will repeat that call" in caplog.text
 
 
-async def test_a_retry_policy_around_a_subgraph_warns(ann, caplog):
+async def test_a_retry_policy_may_repeat_a_subgraph_without_effect_keys(ann):
     inner = chain(model=say(calling("flaky")), tools=ToolNode([flaky])).compile()
     policy = RetryPolicy(initial_interval=0.001, jitter=False)
     builder = StateGraph(MessagesState).add_node("inner", inner, retry_policy=policy)
     await turn(ann, builder.add_edge(START, "inner").compile())
-    assert "Leave such retries to run_graph" in caplog.text
+    assert EVENTS.count("flaky") > 1
 
 
 async def test_a_builder_is_refused(ann):

@@ -94,21 +94,6 @@ def test_subgraphs_never_swap_their_results(caplog):
         outcome(job, answers=["yes"])
 
 
-@pytest.mark.parametrize("is_wrapped", [False, True])
-def test_overlapping_chains_of_tasks_warn(is_wrapped, caplog):
-    @task
-    async def wait(seconds):
-        await asyncio.sleep(seconds)
-
-    async def chain(seconds):
-        await wait(seconds)
-        await wait(seconds)
-
-    deploy(sequence(lambda: asyncio.gather(*map(task(chain) if is_wrapped else chain, [1, 3]))))
-    outcome(job)
-    assert ("match their results" in caplog.text) != is_wrapped
-
-
 @pytest.mark.parametrize("decision", ["keep", None])
 def test_a_renamed_graph_holds_a_run(decision, monkeypatch):
     monkeypatch.setattr("tallystick.workflows.hold.HOLD_S", 10)

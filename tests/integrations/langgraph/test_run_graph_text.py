@@ -64,7 +64,7 @@ def shown(graph, *, turns=1, messages=("hello",), **options):
     async def body(agent):
         for _ in range(turns):
             with suppress(PermissionError, hooks.PIIDetectionError):
-                await run_graph(agent, graph, {"messages": [*messages]})
+                await run_graph(agent, graph, {"messages": [*messages]}, {"configurable": {"thread_id": "ann"}})
 
     execute(body, **options)
     assert not PROGRAM["warnings"]
@@ -167,7 +167,9 @@ def test_a_killed_stream_is_withdrawn_if_the_next_attempt_has_no_text():
 
     async def body(agent):
         await run_graph(agent, create_agent(Model()), {"messages": ["hi"]})
-        await run_graph(agent, create_agent(next(models)), {"messages": ["bye"]})
+        await run_graph(
+            agent, create_agent(next(models)), {"messages": ["bye"]}, {"configurable": {"thread_id": "ann"}}
+        )
 
     async def scenario(cluster, client):
         async with killed_afterwards(cluster, replayed):

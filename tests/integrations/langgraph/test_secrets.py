@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
@@ -12,6 +14,7 @@ import tallystick
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tallystick.secrets import Env
 from tests.integrations.langgraph.graphs import chain, delta_state, say, thread
+from tests.integrations.loop_checks import refused
 from tests.integrations.run_secrets import VALUE, run_with_secret
 
 
@@ -48,16 +51,17 @@ class WithHeader(MessagesState):
 
 
 @pytest.mark.parametrize(
-    ("field", "has_own_saver", "warning"),
-    [("header", False, "Resolve it in the node"), ("messages", False, ""), ("messages", True, "Rotate it")],
+    ("field", "has_own_saver", "is_refused"),
+    [("header", False, True), ("messages", False, False), ("messages", True, True)],
 )
-async def test_a_run_warns_if_its_graph_loses_or_stores_a_secret(
-    endpoints, namespace, new_saver, monkeypatch, field, has_own_saver, warning
+async def test_a_graph_neither_loses_nor_stores_a_secret(
+    endpoints, namespace, new_saver, monkeypatch, field, has_own_saver, is_refused
 ):
     builder = StateGraph(WithHeader).add_node("log_in", lambda _: {field: VALUE}).add_edge(START, "log_in")
     graph = builder.compile(new_saver() if has_own_saver else None)
-    warnings = await run_with_secret(endpoints, namespace, monkeypatch, lambda agent: run_graph(agent, graph, {}))
-    assert [warning in each for each in warnings] == [True] * bool(warning)
+    with refused("GRAPH_NOT_DURABLE") if is_refused else nullcontext():
+        await run_with_secret(endpoints, namespace, monkeypatch, lambda agent: run_graph(agent, graph, {}))
+    assert VALUE not in repr([each async for each in new_saver().alist(None)])
 
 
 @pytest.mark.parametrize("was_stored", [True, False])

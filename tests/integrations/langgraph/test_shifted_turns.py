@@ -3,15 +3,12 @@
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 
-import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.deploys import code, is_held
 from tests.integrations.durable_scenario import pay
 from tests.integrations.langgraph import test_run_graph
 from tests.integrations.langgraph.test_run_graph_deploys import idle
-from tests.integrations.loop_checks import PROGRAM, replayed
 from tests.integrations.shifted_turns import ShiftedTurns, check_skipped_item, deploy_during, paid, with_worker
-from tests.wait import until
 
 
 class TestGraph(ShiftedTurns):
@@ -19,7 +16,8 @@ class TestGraph(ShiftedTurns):
 
     async def say(self, agent, text, key=None):
         test_run_graph.deploy(graph := test_run_graph.own_agent(pay, test_run_graph.refund))
-        return (await run_graph(agent, graph, {"messages": [("user", text)]}, key=key))["messages"][-1].text
+        config = {"configurable": {"thread_id": agent.name if key is None else f"{agent.name}/{key}"}}
+        return (await run_graph(agent, graph, {"messages": [("user", text)]}, config, key=key))["messages"][-1].text
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_skipped", [True, False])
@@ -27,7 +25,9 @@ class TestGraph(ShiftedTurns):
     def test_an_item_outside_the_prompt_does_not_get_a_skipped_turn(self, where, is_skipped):
         async def refund(agent, item):
             test_run_graph.deploy(graph := test_run_graph.own_agent(pay, test_run_graph.refund))
-            await run_graph(agent, graph, {"messages": [("user", "R")]}, {"configurable": {where: item}})
+            await run_graph(
+                agent, graph, {"messages": [("user", "R")]}, {"configurable": {"thread_id": "ann", where: item}}
+            )
 
         check_skipped_item(refund, is_skipped=is_skipped)
 
@@ -65,19 +65,4 @@ class TestGraph(ShiftedTurns):
             await client.agent("ann").send("go on")
             assert (await is_held(run)).divergence.code == "missing_call"
 
-        with_worker(scenario)
-
-    def test_a_scheduled_run_warns_if_it_continues_the_thread_of_an_earlier_one(self):
-        async def body(agent):
-            await self.say(agent, "Hello", key="customer")
-            runs.append(tallystick.current_run().id)
-
-        async def scenario(_cluster, client):
-            await client.agent("ann").schedule("often", replayed, cron="* * * * *")
-            await until(lambda: len(set(runs)) == 2, within_s=150, what="two runs have had their turns")
-            await client.agent("ann").get_run(runs[-1]).result(timeout_s=30)
-            infos = [await client.agent("ann").get_run(each).info() for each in [*dict.fromkeys(runs)][:2]]
-            assert [["this scheduled run" in each for each in info.warnings] for info in infos] == [[], [True]]
-
-        runs, PROGRAM["body"] = [], body
         with_worker(scenario)

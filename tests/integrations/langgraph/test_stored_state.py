@@ -1,6 +1,7 @@
 """A graph gets the same state whether or not its turn has been continued from a checkpoint."""
 
 from collections import deque
+from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -18,7 +19,7 @@ from pydantic import BaseModel, Field, field_validator
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.langgraph.graphs import thread
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import PROGRAM, execute, refused
 
 pytestmark = pytest.mark.slow
 
@@ -135,9 +136,10 @@ def test_an_object_that_keeps_its_values_is_stored():
         (deque([1], maxlen=2), "a deque with a maxlen"),
     ],
 )
-def test_a_value_that_loses_a_part_gives_a_warning(value, said):
-    state_after(returning(value))
-    assert [said in each and "secret" not in each for each in PROGRAM["warnings"]] == [True]
+def test_a_value_that_would_lose_a_part_is_refused(value, said):
+    with refused("GRAPH_NOT_DURABLE") as raised:
+        state_after(returning(value))
+    assert (said in raised.value.message, "secret" in raised.value.message) == (True, False)
 
 
 def test_the_saver_alone_only_warns(new_saver, caplog):
@@ -146,10 +148,10 @@ def test_the_saver_alone_only_warns(new_saver, caplog):
     assert "the field 'amount' of a Aliased is loaded with another value" in caplog.text
 
 
-@pytest.mark.parametrize(("zone", "count"), [("Europe/Berlin", 1), ("UTC", 0)])
-def test_a_time_that_loses_its_zone_gives_a_warning(zone, count):
-    state_after(returning({"at": datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo(zone))}))
-    assert ["ZoneInfo in 'value'" in each for each in PROGRAM["warnings"]] == [True] * count
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "UTC"])
+def test_a_time_that_would_lose_its_zone_is_refused(zone):
+    with nullcontext() if zone == "UTC" else refused("GRAPH_NOT_DURABLE"):
+        state_after(returning({"at": datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo(zone))}))
 
 
 def test_what_a_node_changes_in_place_outlasts_a_wait():
@@ -169,7 +171,7 @@ def test_waits_do_not_lift_the_recursion_limit(earlier_turns):
     async def body(agent):
         for _ in range(earlier_turns):
             await run_graph(agent, graph_of(returning(1)), {"messages": []})
-        await run_graph(agent, graph, {"messages": []}, {"recursion_limit": 4})
+        await run_graph(agent, graph, {"messages": []}, {**thread("ann"), "recursion_limit": 4})
 
     sent, graph = [], StateGraph(State).add_sequence([wait, remind]).add_edge(START, "wait")
     graph = graph.add_edge("remind", "wait").compile()

@@ -9,7 +9,7 @@ from langgraph.types import Send, interrupt
 import tallystick
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.langgraph.test_node_retries import graph_of
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import PROGRAM, execute, refused
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:`durability` has no effect")]
 OWN_THREAD = {"configurable": {"thread_id": "invoice"}}
@@ -60,10 +60,10 @@ def test_an_unstored_subgraph_may_compute_but_not_interrupt(checkpointer, config
         invoke_twice(subgraph(confirm, checkpointer), config)
 
 
-def test_an_effect_without_a_checkpointer_gives_a_warning():
-    invoke_twice(subgraph(pay, checkpointer=False))
-    assert len({*keys}) == 2
-    assert ["checkpointer=False" in each for each in PROGRAM["warnings"]] == [True]
+def test_an_effect_without_a_checkpointer_is_refused():
+    with refused("GRAPH_NOT_DURABLE"):
+        invoke_twice(subgraph(pay, checkpointer=False))
+    assert not keys
 
 
 def test_two_tasks_of_one_step_cannot_share_a_memory():

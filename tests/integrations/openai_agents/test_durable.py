@@ -608,18 +608,6 @@ def test_hooks_that_get_text_for_an_object_cause_a_warning(caplog):
     assert "hooks get the result of the tool 'tags'" in caplog.text
 
 
-@pytest.mark.skipif("__wrapped__" not in vars(agents.FunctionTool), reason="this SDK hides a tool's function")
-def test_a_tool_that_changes_a_captured_variable_gets_a_warning(caplog):
-    cart = []
-
-    @function_tool
-    async def add_tea():
-        cart.append("tea")
-
-    execute(lambda _: answer(Agent(name="bot", model=calling("add_tea"), tools=[add_tea])))
-    assert "variable cart has changed during the tool 'add_tea'" in caplog.text
-
-
 @pytest.mark.parametrize("takes_key", [False, True])
 def test_the_log_warns_if_the_model_gets_the_error_of_a_tool_with_a_key(caplog, takes_key):
     @function_tool

@@ -1,10 +1,12 @@
 """The warnings about what a tool has lost."""
 
+from contextlib import nullcontext
+
 import pytest
 from agents import Agent, Runner, function_tool, handoff
 
 from tests.integrations.dropped_effects import DroppedEffects
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import PROGRAM, execute, held
 from tests.integrations.openai_agents.test_durable import answer, bot, calling, scripted
 from tests.integrations.tool_warnings import ToolWarnings
 
@@ -18,12 +20,12 @@ class TestWarnings(ToolWarnings, DroppedEffects):
 
 
 @pytest.mark.parametrize("flights", [[1, 1], [1, 2]])
-def test_a_replay_warns_if_a_handoff_gives_the_context_other_values(flights):
+def test_a_replay_is_held_if_a_handoff_gives_the_context_other_values(flights):
     left, clerk = iter(flights), Agent(name="clerk", model=scripted(["ok"]))
     to_clerk = handoff(clerk, on_handoff=lambda wrapper: wrapper.context.append(next(left)))
     desk = Agent(name="desk", model=calling("transfer_to_clerk"), handoffs=[to_clerk])
-    execute(lambda _: answer(desk, context=[]))
-    assert ["on_handoff has put other values" in each for each in PROGRAM["warnings"]] == [True] * (2 in flights)
+    with held("lost_change") if 2 in flights else nullcontext():
+        execute(lambda _: answer(desk, context=[]))
 
 
 def test_a_run_warns_if_it_calls_the_runner_directly():

@@ -442,30 +442,6 @@ def test_a_fallback_under_a_limit_gets_a_warning(caplog, limit):
     assert ("takes one permit for all the models" in caplog.text) == bool(limit)
 
 
-def test_a_tool_that_changes_the_dependencies_gets_a_warning(caplog):
-    async def log_in(ctx: RunContext) -> None:
-        ctx.deps["user"] = 7
-
-    async def body(_):
-        await caller_of(log_in).run("go", deps={})
-
-    execute(body)
-    assert "changed during the tool 'log_in'" in caplog.text
-
-
-def test_a_tool_that_changes_a_captured_variable_gets_a_warning(caplog):
-    async def body(_):
-        cart = []
-
-        async def add_tea() -> None:
-            cart.append("tea")
-
-        await caller_of(add_tea).run("go")
-
-    execute(body)
-    assert "variable cart has changed during the tool 'add_tea'" in caplog.text
-
-
 class Basket:
     def __init__(self):
         self._items = []
@@ -474,7 +450,7 @@ class Basket:
         self._items.append(item)
 
 
-def test_a_program_that_is_installed_gets_that_warning_for_its_private_fields(monkeypatch):
+def test_a_program_that_is_installed_is_held_for_its_private_fields(monkeypatch):
     async def buy(ctx: RunContext) -> None:
         ctx.deps["basket"].add("tea")
 
@@ -482,27 +458,21 @@ def test_a_program_that_is_installed_gets_that_warning_for_its_private_fields(mo
         await caller_of(buy).run("go", deps={"basket": Basket()})
 
     monkeypatch.setattr(own_objects, "_LIBRARIES", (__file__,))
-    execute(body)
-    assert any("changed during the tool 'buy'" in each for each in PROGRAM["warnings"])
+    with held("lost_change"):
+        execute(body)
 
 
-def test_an_output_function_needs_a_step_for_its_effect(caplog):
+def test_an_output_function_needs_a_step_for_its_effect():
     async def pay(amount: int) -> str:
         return await scenario.pay(amount + 1)
 
     def ending_with(function):
         return lambda _: answer(Agent("test", name="till", output_type=function, capabilities=[TallystickDurability()]))
 
-    async def double(amount: int) -> int:
-        return 2 * amount
-
     with pytest.raises(tallystick.Invalid, match="no effect_key"):
         execute(ending_with(pay))
     execute(ending_with(tallystick.step(pay)))
     assert list(world.begun.values()) == [1]
-    assert "repeats the output function" not in caplog.text
-    execute(ending_with(double))
-    assert "repeats the output function" in caplog.text
 
 
 def test_rejected_text_leaves_the_output():

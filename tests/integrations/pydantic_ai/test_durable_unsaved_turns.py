@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from pydantic_ai import Agent, ModelHTTPError
@@ -50,6 +51,48 @@ def test_an_error_after_the_agent_leaves_a_warning_unless_the_turn_is_saved(save
 
     execute(body, retries=len(failures))
     assert ["asked for pay. No later" in each for each in PROGRAM["warnings"]] == [True] * (saved == "never")
+
+
+@pytest.mark.parametrize("saved", ["by the block", "by the code", "in a step", "again afterwards"])
+def test_a_block_saves_its_turn_once(saved):
+    async def body(agent):
+        world.is_down, store = False, TallystickConversationStore(agent.client)
+        for text in ("fail", "hi"):
+            async with store.turn("ann") as conversation:
+                result = await bot().run(text, conversation=conversation)
+                PROGRAM["save"] = partial(store.save, result)
+                if saved in ("by the code", "in a step"):
+                    await (save_in_step() if saved == "in a step" else store.save(result))
+            if saved == "again afterwards":
+                await store.save(result)
+        return await saved_texts(store)
+
+    assert (execute(body), PROGRAM["warnings"]) == (["fail", "booked 2", "done: fail", "hi", "done: hi"], ())
+
+
+@pytest.mark.parametrize("is_in_run", [True, False])
+@pytest.mark.parametrize("kind", ["continued", "chosen", "other conversation"])
+def test_a_block_with_two_agents_saves_those_of_its_conversation_unless_its_code_chooses(kind, is_in_run):
+    async def talk(client):
+        async with (store := TallystickConversationStore(client)).turn("ann", scope="shop") as conversation:
+            first = await bot().run("hi", conversation=conversation)
+            await bot().run("hello", conversation=None if kind == "other conversation" else first.conversation)
+            if kind == "chosen":
+                await store.save(first, scope="shop")
+        assert (await store.load("ann", scope="shop")).messages
+        return await saved_texts(store)
+
+    texts = execute(lambda agent: talk(agent.client)) if is_in_run else simulate(lambda _cluster, client: talk(client))
+    assert texts == ["hi", "done: hi", *["hello", "done: hello"] * (kind == "continued")]
+
+
+def test_outside_a_workflow_a_block_saves_an_agent_without_the_adapter_too():
+    async def scenario(_cluster, client):
+        async with (store := TallystickConversationStore(client)).turn("ann") as conversation:
+            await Agent(FunctionModel(respond)).run("hi", conversation=conversation)
+        return await saved_texts(store)
+
+    assert simulate(scenario) == ["hi", "done: hi"]
 
 
 def paying_bot(model):

@@ -20,7 +20,6 @@ from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.agent_context import check_context
 from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loops.call_names import first_call_name, place_digest
 from tallystick.integrations._loops.cut_calls import has_model_budget, warn_of_lost_calls
@@ -149,7 +148,6 @@ class Loop:
         may_suspend: bool = False,
         is_tool: bool = False,
         arguments: object = None,
-        context: object = None,
         is_approved: bool = False,
         is_effect: bool = False,
         only_asks: bool = False,
@@ -162,7 +160,6 @@ class Loop:
             may_suspend: a wait in `body` suspends the run, and `body` then runs again from its top.
             is_tool: `body` calls a tool, which may have effects and may suspend the run.
             arguments: those that the model has chosen for that tool.
-            context: what the tool or the graph gets from the program, such as dependencies.
             is_approved: the tool has got an approval. If it had asked for that itself, it keeps its steps and key.
             is_effect: the call stands for later effects.
             only_asks: `body` asks a question for the framework, and does nothing else.
@@ -178,8 +175,6 @@ class Loop:
         end = self.end if self.end and outer is self.scope else LoopEnd(outer)
         self.check_not_ended(label, place)
         runs_program = is_tool or (may_suspend and not (only_asks or is_effect))
-        if runs_program and outer.run.replay.lost_changes.concerns(context) and not self.replays_outcome(label, place):
-            await check_context(outer, label, context)
         if is_tool and self._may_have_missed_turns() and not self.replays_outcome(label, place):
             await self.missed_turns.check(outer, self.id, label, model_output_digest(arguments))
         self._labels.add(label)
@@ -652,8 +647,6 @@ def open_loop(
     note_durable_loop()
     if execution := execution_of(scope):  # A hook may give this agent a reply before it has made any call.
         execution.control.direct_model_calls.check_captured(scope)
-    if not is_subagent:
-        scope.run.replay.lost_changes.turn_begins(context)
     SCOPES_WITH_LOOPS.add(scope)
     _open_loops.add((scope, digest))
     FRAMEWORK_LOOPS.set((*around, loop))

@@ -30,7 +30,7 @@ class MissedTurns:
         self._calls: MissedCalls = None
 
     async def check(self, scope: Scope, loop_id: JSON, label: str, arguments_digest: str) -> None:
-        """Warn before a retry makes a tool call. Hold the run if one of those turns has made that call too."""
+        """Hold the run before a retry makes a tool call that one of those turns has made too."""
         replay, execution = scope.run.replay, execution_of(scope)
         if execution is None or is_cut_for_good(scope):
             return
@@ -39,17 +39,10 @@ class MissedTurns:
             if self.read:
                 with scope.order.looking(), execution.suspension.reaching_store():
                     self._calls, self.read = await self.read(), None
-            if self._calls is None:
-                return
-            if (label.removeprefix("tool/"), arguments_digest) in self._calls:
+            if (label.removeprefix("tool/"), arguments_digest) in (self._calls or ()):
                 message = (
                     f"A retried turn calls {label}, and another turn has made that call with the same arguments since "
                     "this one began. That turn may have served the same request. Cancel this run, or choose `repeat`."
                 )
                 with outside_runs():
                     await replay.journal.confirm(scope, key, Divergence("missed_turn", message, label))
-        replay.notes.warn(
-            "a retried turn has called tools without seeing the turns that were saved since it had begun. If one of "
-            "those has served the same request, check whether an effect has happened twice. A step with once_per "
-            "prevents that"
-        )

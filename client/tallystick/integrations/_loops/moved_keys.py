@@ -8,9 +8,8 @@ from __future__ import annotations
 from typing import cast
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.runs.notes import BEGUN, Note
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, write_notes_beside
 from tallystick.workflows.execution import Execution
 
@@ -65,8 +64,18 @@ def refuse_once(scope: Scope, problem: str, remedy: str) -> Invalid | None:
         _store(scope, key, refused=execution.retries)
         return Invalid(f"{problem}. {remedy}", metadata={"loop": ""})
     _store(scope, key, refused=None)  # A further change of its key is refused again.
-    warn_once(problem)
     return None
+
+
+def refuse_until_retry(scope: Scope, problem: str, remedy: str) -> Invalid | None:
+    """Return the error for a task or tool whose effect is in doubt, unless a person has retried the run after it."""
+    retries, key = cast("Execution", scope.run.execution).retries, digest_of(["doubt", scope.inside, problem])
+    if (note := scope.run.replay.notes.get(BEGUN, key)) is None:
+        _store(scope, key, refused=retries)
+    elif note.value["refused"] != retries:
+        return None
+    message = f"{problem}. {remedy}. A retry of this run continues without this check"
+    return Invalid(message, reason=Reason.EFFECT_IN_DOUBT, metadata={"loop": ""})
 
 
 def first_key_note(scope: Scope, name: str) -> Note | None:

@@ -8,12 +8,13 @@ from typing import Any, Final, cast
 
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.agent_context import check_skipped, find_change, snapshot
+from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
 from tallystick.integrations._loops.failed_tools import warn_of_wait_after_error
 from tallystick.integrations._loops.moved_keys import check_first_key, check_own_key
 from tallystick.integrations._loops.tool_variables import ToolVariables, check_skipped_tool
 from tallystick.runs.current import CURRENT
 from tallystick.runs.identity import ASK, EVENT_WAITS
+from tallystick.runs.refusals import refusal as new_refusal
 from tallystick.runs.scope import Action, Scope
 from tallystick.runs.step_clock import StepClock
 
@@ -36,7 +37,7 @@ class _PermitWatch(StepClock):
 
 @contextmanager
 def checked_tool(name: str, function: object, context: object, timeout_s: float | None) -> Iterator[dict[str, JSON]]:
-    """Warn if a tool changes the agent's context or its own variables, or if a framework's timeout counts its waits.
+    """Refuse a tool that changes the agent's context, and warn if a framework's timeout counts its waits.
 
     The caller stores the yielded dict with the tool's result, for `check_replayed_tool`.
     """
@@ -45,8 +46,10 @@ def checked_tool(name: str, function: object, context: object, timeout_s: float 
     scope.clock = watch = _PermitWatch(scope.clock)
     variables = ToolVariables(scope, [function])
     yield found
-    found |= variables.find_change(f"the tool {name!r}")
-    found |= find_change(scope, f"the tool {name!r}", context, before)
+    during, after = f"the tool {name!r}", snapshot(context, scope)
+    if error := change_error(during, before, after):
+        raise new_refusal(scope, error)
+    found |= variables.find_change(during) | find_change(during, before, after)
     is_late = timeout_s is not None and scope.run.loop.time() >= began_s + timeout_s
     if is_late and ((asks := _has_open_question(scope)) or watch.has_waited):
         when = "before its question was answered" if asks else "and has counted its wait for a permit of a limit"
@@ -61,10 +64,10 @@ def _has_open_question(tool: Scope) -> bool:
     return any(each.label == ASK and not replay.has_result(each.name) for each in replay.stored.made_in([tool.inside]))
 
 
-def check_replayed_tool(function: object, context: object, stored: Mapping[str, Any]) -> None:
-    """Give the run a warning if a replay has skipped a tool whose changes are missing now."""
-    check_skipped(context, stored)
-    check_skipped_tool(cast("Scope", CURRENT.get()), function, stored)
+async def check_replayed_tool(function: object, context: object, stored: Mapping[str, Any]) -> None:
+    """Hold the run if a replay has skipped a tool whose changes are missing now."""
+    await check_skipped(context, stored)
+    await check_skipped_tool(cast("Scope", CURRENT.get()), function, stored)
 
 
 async def call_checked(

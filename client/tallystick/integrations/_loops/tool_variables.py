@@ -1,4 +1,4 @@
-"""Notice that a replay has lost a tool's change to its own object or to a variable that it has captured.
+"""Hold a run whose replay has lost a tool's change to its own object or to a variable that it has captured.
 
 Other runs may share those, so a change counts as lost only if the data is exactly as it was before the tool.
 """
@@ -13,17 +13,12 @@ from typing import Any, Final
 from tallystick._inspection.closures import captured, file_of
 from tallystick._model.json import JSON
 from tallystick._util.library_files import is_of_library
-from tallystick.integrations._loops.agent_context import data_digest
-from tallystick.runs.pitfalls import warn_once
+from tallystick.integrations._loops.agent_context import data_digest, hold_for_loss, is_cache
 from tallystick.runs.scope import Scope
 
 _HELPERS: Final = 20
 """The variables of a tool include those of this many functions that it has captured."""
 _CHANGED: Final = "tallystick_changed_variables"
-_WARNING: Final = (
-    "{} has changed during {}. A replay skips what has finished, so that change is gone after an approval or a "
-    "restart. If the run relies on it, return the value or write it to the state"
-)
 
 
 class ToolVariables:
@@ -34,20 +29,17 @@ class ToolVariables:
         self._before = self._digests()
 
     def find_change(self, during: str) -> dict[str, JSON]:
-        """Log what has changed during the described work, and return what `check_skipped` needs."""
+        """Return what `check_skipped` needs if data has changed during the described work."""
         now = self._digests()
         changed = {key: before for key, before in self._before.items() if before and now.get(key) not in ("", before)}
-        for key in changed:
-            warn_once(_WARNING.format(_name_in(key), during))
         return {_CHANGED: {"during": during, "before": {**changed}}} if changed else {}
 
-    def check_skipped(self, stored: Mapping[str, Any]) -> None:
-        """Take what was stored for work that this replay skips. Warn if one of its changes is missing."""
-        run, change = self._scope.run, stored.get(_CHANGED, {})
+    async def check_skipped(self, stored: Mapping[str, Any]) -> None:
+        """Take what was stored for work that this replay skips. Hold the run if one of its changes is missing."""
+        change = stored.get(_CHANGED, {})
         for key, before in change.get("before", {}).items():
             if self._before.get(key) == before:
-                run.warn(_WARNING.format(_name_in(key), change["during"]))
-                run.replay.lost_changes.add_variable(_name_in(key), change["during"])
+                await hold_for_loss(self._scope, key.partition(":")[2], change["during"])
 
     def _digests(self) -> dict[str, str]:
         values = variables_of(self._tools)
@@ -56,10 +48,10 @@ class ToolVariables:
         return {key: digests[id(each)] for key, each in values.items()}
 
 
-def check_skipped_tool(scope: Scope, tool: object, stored: Mapping[str, Any]) -> None:
+async def check_skipped_tool(scope: Scope, tool: object, stored: Mapping[str, Any]) -> None:
     """Check the stored result of a tool call that a replay skips."""
     if _CHANGED in stored:
-        ToolVariables(scope, [tool]).check_skipped(stored)
+        await ToolVariables(scope, [tool]).check_skipped(stored)
 
 
 def variables_of(tools: Iterable[object]) -> dict[str, object]:
@@ -83,13 +75,9 @@ def _variables(tool: Any) -> Iterator[tuple[str, object]]:
     functions = [inspect.unwrap(tool)] if inspect.isroutine(tool) else []
     for function in functions:
         for name, value in captured(function).items():
-            if name.startswith("_"):  # That marks a cache.
+            if name.startswith("_") or is_cache(name):
                 continue
             yield f"the captured variable {name}", value
             is_helper = inspect.isfunction(value) and not is_of_library(file_of(value := inspect.unwrap(value)))
             if is_helper and value not in functions and len(functions) <= _HELPERS:
                 functions.append(value)
-
-
-def _name_in(key: str) -> str:
-    return key.partition(":")[2]

@@ -6,12 +6,12 @@ calls that the checkpoint shows to be equal share a slot, as they did in those r
 
 Arguments never choose a new slot, because they may differ when the node runs again. They only reveal that two calls in
 one execution of a node are different, and the second is then refused, as it is if the two overlap. A later call that
-looks equal may still be another effect, so it gets the recorded result with a warning.
+is equal, also in what its function has captured, is a retry and gets the recorded result.
 
 The state of the effects' agent has a list for each name, to which entries are only appended:
 
-    {"slot": 0, "tool_call": DIGEST, "arguments": DIGEST, "captured": DIGEST}    claims a slot; the first claim counts
-    {"slot": 0, "refused": DIGEST}                                               these arguments are another effect's
+    {"slot": 0, "tool_call": DIGEST, "arguments": DIGEST}    claims a slot; the first claim counts
+    {"slot": 0, "refused": DIGEST}                           these arguments are another effect's
 
 `tool_call` is "" outside of a tool call, and null if an earlier release began the step for an unknown call.
 """
@@ -53,7 +53,7 @@ class EffectCall:
         tool_call: the id of the tool call in which it is made, or "".
         caller: the same, or without one the id of the run of the innermost tool, runnable or node.
         arguments: the digest of the arguments at the time of the call.
-        captured: that of the values in its closures and objects.
+        captured: that of the values in its closures and objects, at its start and later at its end.
     """
 
     name: str
@@ -76,6 +76,7 @@ class EffectCall:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.has_raised, self.ended = kind is not None, next(_clock)
+        self.captured = captured_digest(self.effect, self.args)  # What the effect itself changes is no difference.
 
     def repeats(self, earlier: EffectCall) -> bool:
         """Return whether this is the same effect as an earlier call with its name, in one execution of the node."""
@@ -85,8 +86,9 @@ class EffectCall:
             return False
         is_same_caller = self.caller == earlier.caller
         is_equal = _equal((self.effect, self.args), (earlier.effect, earlier.args))
+        is_unchanged = self.captured == earlier.captured
         # A loop that retries after an error may make a new `lambda` or connection for each attempt.
-        return (is_same_caller or is_equal) if earlier.has_raised else (is_same_caller and is_equal)
+        return (is_same_caller or is_equal) if earlier.has_raised else is_same_caller and is_equal and is_unchanged
 
 
 type ToolCalls = dict[str, list[object]]
@@ -171,17 +173,8 @@ class Slots:
         self.taken[slot] = call
         if is_changed:
             self._warn("first called with other arguments")
-        elif earlier is not call and (is_shared or not earlier.has_raised):
-            self._warn("already called in this execution of its node")
-        elif call.captured != owners[slot].get("captured"):
-            self._warn("first called with another function, or with other values in a closure or an object")
-        if any(each["arguments"] == arguments for each in owners[:slot]):
-            logger.warning(
-                "step %r of agent %s was called with equal arguments in another tool call, and `once` takes this call "
-                "for a further effect. Check that both are wanted, and if so give each a name of its own",
-                self.step,
-                self.agent.name,
-            )
+        elif is_shared:
+            self._warn("already called by an equal tool call")
         return f"{self.step}/{slot + 1}" if slot else self.step
 
     def _warn(self, what: str) -> None:
@@ -207,14 +200,9 @@ class Slots:
         entries = await self._read()
         # A further round means that another call of the node has claimed the slot first.
         while (slot := await self._existing(call, owners := _owners(entries or []))) is None:
-            is_old = entries == [] and await self._has_step()
+            is_old = entries == [] and await has_step(self.agent, self.step)
             tool_call = None if is_old else _short(call.tool_call)
-            claim: _Entry = {
-                "slot": len(owners),
-                "tool_call": tool_call,
-                "arguments": call.arguments,
-                "captured": call.captured,
-            }
+            claim: _Entry = {"slot": len(owners), "tool_call": tool_call, "arguments": call.arguments}
             appended = await self.agent.append(ops.append(self._path, claim))
             entries = [claim] if appended.seq == 1 else await self._read()
         return slot, entries or []
@@ -246,12 +234,14 @@ class Slots:
             return None if error.reason is Reason.AGENT_NOT_FOUND else []
         return cast("list[_Entry]", snapshot.state)
 
-    async def _has_step(self) -> bool:
-        try:
-            await self.agent.steps.get(self.step, consistency=Consistency.LINEARIZABLE)
-        except NotFound:
-            return False
-        return True
+
+async def has_step(agent: Agent, name: str) -> bool:
+    """Return whether an effect has begun."""
+    try:
+        await agent.steps.get(name, consistency=Consistency.LINEARIZABLE)
+    except NotFound:
+        return False
+    return True
 
 
 def _owners(entries: list[_Entry]) -> list[_Entry]:
@@ -273,6 +263,7 @@ def _refused(call: EffectCall, *, is_in_doubt: bool = False) -> Invalid:
     return Invalid(
         f"another call of `once` in this node already uses the name {call.name!r}. {outcome}. Give each effect a name "
         "of its own, for example one that contains the id of its invoice or of its tool call",
+        reason=Reason.EFFECT_IN_DOUBT,
         metadata={"field": "name"},
     )
 

@@ -11,7 +11,8 @@ import functools
 import inspect
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass
 from typing import Any, Final, cast
 
@@ -26,18 +27,19 @@ from tallystick._model.names import quote
 from tallystick._util.caller_thread import run_with_callbacks
 from tallystick._util.context_variables import setting
 from tallystick._util.must_await import must_await
-from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
+from tallystick.errors import Conflict, Invalid, Reason, TallystickError, Unavailable
 from tallystick.integrations.langgraph import reading, runs
-from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken, ToolCalls
+from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken, ToolCalls, has_step
 from tallystick.integrations.langgraph.graph_journal import ONCE_LABEL
 from tallystick.integrations.langgraph.history import History
 from tallystick.integrations.langgraph.names import Place, effects_agent
-from tallystick.integrations.langgraph.nested_effects import locked, warn_if_repeated
+from tallystick.integrations.langgraph.nested_effects import locked, repeat_error
 from tallystick.integrations.langgraph.saver import SaverParts, TallystickSaver, parts_of
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 from tallystick.runs.current import CURRENT, IN_ADAPTER
 from tallystick.runs.identity import ONCE
 from tallystick.runs.lasting import unwatched
+from tallystick.runs.refusals import refusal
 
 WAIT_S: Final = 30.0
 """How long an effect waits for its checkpoint to be stored."""
@@ -52,16 +54,16 @@ def once(
     """Run a side effect of a node once. When the node runs again, return the recorded result.
 
     A name stands for one effect in each node, or in each tool call of a `ToolNode`. A second call with it raises
-    `Invalid`, unless it repeats a call that has ended: it then gets that call's result, with a warning. The arguments
-    may differ when the node runs again. Equal tool calls in one `ToolNode` share their effect, with a warning.
+    `Invalid`, unless it repeats a call that has ended: it then gets that call's result. The arguments may differ when
+    the node runs again. Equal tool calls in one `ToolNode` share their effect. Both of those are logged.
 
-    The node's next turn, and a fork of the thread, run the effect again. So does a retry of a node or tool around the
-    effect's subgraph or `@task`, with a warning, because LangGraph starts them again.
+    The node's next turn, and a fork of the thread, run the effect again. The subgraphs and `@task` calls of a node can
+    use a name only once among them, since LangGraph starts them anew when it retries that node.
 
     Pass what identifies an effect as a JSON argument. A repetition must have the same function and equal arguments.
     `once` looks only three levels deep into closures and objects, at up to 100 parts of each, and doesn't see global
-    variables or the values of secrets. A counter or a connection in a closure can cause a needless warning. A step of
-    the graph can have about 90,000 effects, or about 60,000 if they are in its tasks and subgraphs.
+    variables or the values of secrets. A step of the graph can have about 90,000 effects, or about
+    60,000 if they are in its tasks and subgraphs.
 
     If parallel calls share a name, and the node stops before the second one reaches `once`, that call can get the
     other's result in the next execution, with a warning. The other call then raises `Invalid`, as it can if Tallystick
@@ -88,7 +90,7 @@ def once(
         return client, asyncio.get_running_loop()
 
     client, loop = task.saver.connection.run(located)
-    with task.call, setting(IN_ADAPTER, value=True):  # `connection.call` sets this for `aonce`.
+    with _holding_old_runs(), task.call, setting(IN_ADAPTER, value=True):  # `connection.call` sets this for `aonce`.
         return run_with_callbacks(
             loop,
             lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop),
@@ -106,8 +108,18 @@ async def aonce(
     async def work(client: Client) -> JSON:
         return await task.step(client, _on(loop, effect), _on(loop, on_ambiguous), on_failed)
 
-    with task.call:
+    with _holding_old_runs(), task.call:
         return await task.saver.connection.call(work)
+
+
+@contextmanager
+def _holding_old_runs() -> Iterator[None]:
+    try:
+        yield
+    except Invalid as error:
+        if error.reason is Reason.EFFECT_IN_DOUBT and (scope := CURRENT.get()):
+            raise refusal(scope, error) from None
+        raise
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +149,9 @@ class _Task:
         stored_calls = functools.partial(_tool_calls, client, self.saver, place, checkpoint_id)
         async with locked(client, agent.name, first):
             step = await Slots(agent, first, self.taken, stored_calls).step_of(self.call)
-        await warn_if_repeated(client, self.checkpoints, self.ns, self.call.name)
+        error = await repeat_error(client, self.checkpoints, self.ns, self.call.name)
+        if error and not await has_step(agent, step):  # An earlier release may have made the effect.
+            raise error
         with unwatched(step):  # The graph skips a finished task, so a replay need not ask for its effects.
             return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
 

@@ -21,6 +21,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL, checks_text
+from tallystick.integrations.langgraph.graph_continuing import hold_for_change
 from tallystick.integrations.langgraph.graph_shape import DEPLOY_EARLIER, Shape, due_nodes, guards_before, shape_of
 from tallystick.integrations.langgraph.interrupts import is_asked_per_call, tools_in
 from tallystick.runs.scope import Scope
@@ -89,12 +90,11 @@ class SkippedGuards:
                         self.unapproved.update((needed & calls) - asked)
 
     async def report(self, scope: Scope, checkpoint_id: str) -> None:
-        """Stop tool calls that are past an added approval. Other middleware may only log, so it gets a warning."""
+        """Stop tool calls that are past an added approval or other added middleware."""
         if tools := ", ".join(f"tool/{name}" for name in sorted(self.unapproved)):
             await _stop_unapproved(scope, checkpoint_id, tools)
         for node in sorted(self.nodes):
-            warning = f"{node} was added after the model had asked for tools, so those calls skip it"
-            scope.run.replay.notes.warn(warning, digest_of(["skipped", node]))
+            await hold_for_change(scope, f"{node} was added after the model had asked for tools, which would skip it")
 
     async def _asked_at(self, state: StateSnapshot) -> Counter[str]:
         """Count the stored requests for each tool. The newest snapshot leaves out those that have been answered."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from langgraph.errors import GraphBubbleUp, GraphInterrupt
+from langgraph.errors import GraphBubbleUp
 
 from tallystick._model.digests import digest_of
+from tallystick.errors import Invalid, Reason
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations._loops.moved_keys import first_key_note
@@ -29,14 +30,14 @@ def _has_had_key(tool: Part) -> bool:
     return tool.scope.has_used_key or first_key_note(tool.scope, tool.scope.inside) is not None
 
 
-def check_interrupts(part: Part, error: BaseException | None) -> None:
-    """Warn if a part has caught an interrupt, which is an `Exception`, so that no person is asked."""
-    if isinstance(error, GraphInterrupt) and part.parent:
-        part.parent.has_inner_interrupt = True
-    elif error is None and part.has_inner_interrupt:
-        part.scope.run.warn(
-            f"{part.label} has caught an interrupt and has finished, so nobody was asked and the interrupted work "
-            "isn't done. Check what is missing, and let GraphInterrupt pass any `except Exception` or return_exceptions"
+def check_interrupts(part: Part) -> None:
+    """Refuse a part that is about to finish although it has caught an interrupt, which is an `Exception`."""
+    if part.has_inner_interrupt and not part.refusal:
+        part.refusal = Invalid(
+            f"{part.label} has caught an interrupt, so nobody would be asked and the interrupted work wouldn't be "
+            "done. Let GraphInterrupt pass any `except Exception` or return_exceptions",
+            reason=Reason.GRAPH_NOT_DURABLE,
+            metadata={"loop": ""},
         )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
@@ -12,19 +12,21 @@ from langgraph.pregel import Pregel
 from langgraph.types import PregelTask, StateSnapshot
 
 from tallystick._model.digests import digest_of
+from tallystick._model.divergence import Divergence
 from tallystick.errors import Conflict, Invalid
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     SEND_AGAIN,
     Shape,
+    doubts_about_nodes,
     due_nodes,
     obstacle,
-    warnings_of_nodes,
 )
 from tallystick.runs.identity import ASK
 from tallystick.runs.notes import BEGUN, Notes
-from tallystick.runs.scope import Scope
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.workflows.execution import Execution
 
 
 class RecursionLimit(NamedTuple):
@@ -45,7 +47,7 @@ class Continuation:
     def __init__(self, graph: Pregel[Any], saver: BaseCheckpointSaver[Any], notes: Notes) -> None:
         self._graph, self._saver, self._notes = graph, saver, notes
 
-    async def check_nodes(self, at: RunnableConfig, old: Shape, new: Shape) -> None:
+    async def check_nodes(self, scope: Scope, at: RunnableConfig, old: Shape, new: Shape) -> None:
         """Refuse to continue if a deploy has changed the graph or a declared subgraph around its due nodes."""
         due = due_nodes(found := None if old == new else await self._saver.aget_tuple(at))
         if not (found and due):
@@ -57,11 +59,11 @@ class Continuation:
             problem = obstacle(found, old, new, tasks)
         if problem:
             raise Invalid(f"this turn {problem}. {DEPLOY_EARLIER}")
-        for warning, key in warnings_of_nodes(due, old, new):
-            self._notes.warn(warning, key)
+        for problem in doubts_about_nodes(due, old, new):
+            await hold_for_change(scope, problem)
         for task in tasks:
             if task.name in due & old.keys() and old[task.name]["inner"] and isinstance(task.state, dict):
-                await self.check_nodes(task.state, old[task.name]["inner"], new[task.name]["inner"])
+                await self.check_nodes(scope, task.state, old[task.name]["inner"], new[task.name]["inner"])
 
     async def check_edit(self, own: RunnableConfig, edited: RunnableConfig, asked: set[str], step: Scope) -> None:
         """Compare the turn's last checkpoint with the one that `update_state` has made of it.
@@ -118,6 +120,14 @@ class Continuation:
             before = await self._saver.aget_tuple(start) if start else None
             first = before.metadata["step"] + 2 if before else 0  # The input takes two checkpoints.
         return RecursionLimit(limit, first)
+
+
+async def hold_for_change(scope: Scope, problem: str) -> None:
+    """Hold the run until the earlier graph comes back, or a person lets the turn continue in the changed one."""
+    message = f"The graph has changed: {problem}. Deploy the earlier graph, or choose `repeat` to continue anyway."
+    key = digest_of(["changed graph", problem])
+    with cast("Execution", scope.run.execution).suspension.calling(scope), outside_runs():
+        await scope.run.replay.journal.confirm(scope, key, Divergence("changed_graph", message))
 
 
 def _has_open_question(step: Scope) -> bool:

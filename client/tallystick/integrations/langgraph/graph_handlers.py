@@ -13,6 +13,8 @@ from langgraph.checkpoint.base import CheckpointTuple, PendingWrite
 from langgraph.checkpoint.serde.types import ERROR
 
 from tallystick._model.digests import digest_of
+from tallystick.errors import Invalid
+from tallystick.integrations._loops.moved_keys import refuse_until_retry
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
@@ -57,8 +59,8 @@ class ErrorHandlers:
         if not self._notes.get(BEGUN, key := _effects_key(node, turn)):
             self._notes.add(BEGUN, key, {"step": node.graph_step, "labels": [*sorted(labels)], "task": node.task})
 
-    def check_key(self, part: Part, tasks: list[Part], turn: str) -> None:
-        """Warn if a part inside these tasks takes an effect key, and a handler has led back to one of them."""
+    def check_key(self, part: Part, tasks: list[Part], turn: str) -> Invalid | None:
+        """Return an error if a part inside these tasks takes an effect key, and a handler has led back to one."""
         for task in tasks:
             if task is not part and not part.is_call and not self._notes.get(BEGUN, key := _inner_key(task.task, part)):
                 self._store(key, {})
@@ -66,11 +68,13 @@ class ErrorHandlers:
                 continue
             is_inner = self._notes.get(BEGUN, _inner_key(failed.value.get("task", ""), part)) is not None
             if failed.value["step"] < task.graph_step and (is_inner or part.label in failed.value["labels"]):
-                self._run.warn(
-                    f"{task.label} has failed after it began an effect, and runs again after its error_handler. Its "
-                    "effects now get other keys, so check whether one has happened twice. To keep the keys, let the "
-                    "handler raise the error, or give the effect a step with once_per"
+                return refuse_until_retry(
+                    part.scope,
+                    f"{task.label} has failed after it began an effect, and would repeat that with another key, since "
+                    "its error_handler leads back to it",
+                    "To keep the key, let the handler raise the error, or give the effect a step with once_per",
                 )
+        return None
 
     def _handler_begins(self, handler: Part) -> None:
         """Note which node a handler belongs to, since its writes don't say that."""

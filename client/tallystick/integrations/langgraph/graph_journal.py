@@ -26,7 +26,6 @@ from tallystick.runs.identity import ASK, ONCE, STEP, call_name, call_parts
 from tallystick.runs.labels import is_write
 from tallystick.runs.notes import BEGUN, OPENED
 from tallystick.runs.origin import Origin, arguments_text
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
 
@@ -184,6 +183,8 @@ class TaskJournal:
 
     def has_other_arguments(self, tool: Part) -> bool:
         """Return whether an earlier attempt has begun the same tool call with other arguments."""
+        if tool.scope.inside in self._journal.decisions.keep.values():  # A person has given it that key.
+            return False
         stored = self._history.find(tool.scope.inside)
         return stored is not None and stored.origin.tool_input not in ("", tool.request)
 
@@ -252,13 +253,9 @@ class TaskJournal:
         )
 
 
-def refuse_cleanup(part: Part, label: str, handling: BaseException | None) -> None:
+def refuse_cleanup(handling: BaseException | None) -> None:
     """Raise an interrupt again in a call that handles it. A stored cleanup wouldn't run again after the answer."""
     if isinstance(handling, GraphInterrupt):
-        warn_once(
-            f"{part.label} calls {label} while an interrupt suspends it, so that call isn't made now. A "
-            "`finally` block runs again after the answer. To announce the question, make the call before it"
-        )
         raise handling
 
 

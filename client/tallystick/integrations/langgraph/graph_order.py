@@ -9,12 +9,14 @@ from typing import NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
+from tallystick.integrations._loops.moved_keys import refuse_until_retry
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.refusals import refusal
 from tallystick.runs.run import Run
+from tallystick.runs.scope import Scope
 
 
 class _Start(NamedTuple):
@@ -30,15 +32,6 @@ class _Series:
     at: dict[str, str] = field(default_factory=dict)
     digests: set[str] = field(default_factory=set)
     displaced: set[str] = field(default_factory=set)
-
-
-def warn_if_uneven(caller: Part, label: str) -> None:
-    """Check a `@task` that is about to start."""
-    if caller.has_uneven_tasks:
-        warn_once(
-            f"{label} starts when only some @task calls before it have ended. If their order varies, a "
-            "replay can't match their results. Put each chain of calls into a @task of its own, or use steps"
-        )
 
 
 class StartOrder:
@@ -57,6 +50,8 @@ class StartOrder:
         """By its `ns`, a digest of the input of each subgraph."""
         self._key_users: dict[tuple[Part, str, str], str] = {}
         """By a task, an input and a label, the `ns` of the last subgraph in which such a part has used a key."""
+        self._attempts: dict[tuple[str, str], tuple[Scope, set[str]]] = {}
+        """By a caller's name and a label, its first attempt in which such parts have used keys, and their names."""
         for note in run.replay.notes.of_kind(BEGUN):
             for each in note.value.get("starts", ()):
                 self._learn(_Start(*each))
@@ -78,22 +73,38 @@ class StartOrder:
             raise task.refusal
         self._note(start)
 
-    def check_key(self, caller: Part, ns: str, label: str) -> None:
-        """Warn if a task calls a failed subgraph again, in which this part then uses another effect key."""
-        earlier = self._key_users.get(user := (caller, self._inputs.get(ns, ""), label), ns)
-        if earlier != ns and earlier in caller.failed_subgraphs:
-            self._run.warn(
-                f"{caller.label} has invoked a subgraph with the input of a failed one, and {label} gets another "
-                "effect key there. Check whether its effect has happened twice. Leave retries to run_graph, which "
-                "continues where the error was"
-            )
-        self._key_users[user] = ns
+    def check_same_input(self, task: Part, ns: str) -> None:
+        """Refuse a subgraph whose input has changed, once the checks with more precise messages have passed."""
+        self._check_unchanged(task, _Start(digest_of(["subgraph", task.ns]), ns, self._inputs[ns]))
+
+    def check_key(self, part: Part, effect: str, tasks: list[Part]) -> Invalid | None:
+        """Return an error if a part gets another effect key because one of the tasks around it was started anew."""
+        task, *callers = tasks
+        label, is_repeated = f"{part.label} {effect}", False
+        for each in tasks[:-1]:  # LangGraph has retried the caller.
+            first, names = self._attempts.setdefault((each.outer.inside, label), (each.outer, set()))
+            if first is each.outer:
+                names.add(part.scope.inside)
+            is_repeated |= part.scope.inside not in names
+        if callers and not task.is_function:  # The caller invokes a failed subgraph again.
+            ns = task.graph_ns
+            earlier = self._key_users.get(user := (callers[0], self._inputs.get(ns, ""), label), ns)
+            is_repeated |= earlier != ns and earlier in callers[0].failed_subgraphs
+            if not is_repeated:
+                self._key_users[user] = ns
+        if not is_repeated:
+            return None
+        problem = f"a retry has started the subgraph or @task around {part.label} anew, so it gets another effect key"
+        return refuse_until_retry(
+            part.scope, problem, "Leave retries to run_graph, which continues where the error was"
+        )
 
     def check_arguments(self, task: Part, given: object) -> None:
         """Refuse to give a call of a `@task` the result of another."""
         calls = self._arguments.setdefault(task.ns, [])
         calls.append(_Start(digest_of(["arguments", task.ns]), str(len(calls)), content_digest(given)))
         self._check(task, calls[-1])
+        self._check_unchanged(task, calls[-1])
 
     def check_function(self, task: Part, label: str, number: int) -> bool:
         """Check the name of a `@task` that really starts. At another place, it would be repeated with a new key.
@@ -112,6 +123,7 @@ class StartOrder:
                 )
         start = _Start(digest_of(["function", task.ns]), str(number), digest_of([label, other.digest]))
         self._check(task, start)
+        self._check_unchanged(task, start)
         return self._note(start, other)
 
     def check_result(self, function: Part, result: object) -> None:
@@ -134,11 +146,13 @@ class StartOrder:
             )
         if task.refusal:
             raise task.refusal
+
+    def _check_unchanged(self, task: Part, start: _Start) -> None:
         if self._has_changed(start):
-            self._run.warn(
-                f"{task.label} gives a subgraph or @task another input than before, but may get the old result. "
-                "Compute that input in a step or in an earlier node"
-            )
+            problem = f"{task.label} gives a subgraph or @task another input than before, but may get the old result"
+            if error := refuse_until_retry(task.scope, problem, "Compute that input in a step or in an earlier node"):
+                task.refusal = error
+                raise refusal(task.scope, error)
 
     def _has_changed(self, start: _Start) -> bool:
         """Return whether something else has started at this place before."""

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from langchain_core.messages import AIMessageChunk
 from pydantic_core import to_jsonable_python
 
-from tallystick.errors import Invalid, Refused
+from tallystick.errors import Invalid, Reason, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.runs.call import Call
+from tallystick.runs.refusals import refusal
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.values import Cancelled
+
+FINAL_REASONS: Final = (Reason.CHANGED_DEPENDENCIES, Reason.EFFECT_IN_DOUBT, Reason.GRAPH_NOT_DURABLE)
+"""Those of the refusals that no `error_handler` can mend. They hold a run of an earlier release."""
 
 
 @dataclass(eq=False)
@@ -69,7 +73,7 @@ class Part:
         has_own_failure: that was an error of the program.
         has_inner_interrupt: an interrupt has ended one of its tools, `@task` calls or subgraphs.
         results: what its calls of models and tools have returned.
-        is_function, has_uneven_tasks: it is a `@task`; only some of its own `@task` calls have ended.
+        is_function: it is a `@task`.
         is_handler: it is the `error_handler` of a node. Its `ns` continues that of the node.
     """
 
@@ -100,7 +104,6 @@ class Part:
     has_inner_interrupt: bool = False
     is_function: bool = False
     is_handler: bool = False
-    has_uneven_tasks: bool = False
     has_failed_before: bool = False
     is_skipped: bool = False
     has_started_tasks: bool = False
@@ -167,8 +170,13 @@ class Part:
 
     def refuse(self, message: str) -> Invalid:
         """Return an error that also ends the task if its code catches it."""
-        refusal = self.refusal = Invalid(message)
-        return refusal
+        error = self.refusal = Invalid(message)
+        return error
+
+    def raise_refusal(self) -> None:
+        """Raise its refusal, if it has one."""
+        if self.refusal:
+            raise refusal(self.scope, self.refusal) if self.refusal.reason in FINAL_REASONS else self.refusal
 
     def timeout_error(self) -> TimeoutError:
         """Return the error for a call that has exceeded its time limit."""

@@ -12,7 +12,6 @@ from langgraph.constants import START
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.types import PregelTask, Send
 
-from tallystick._model.digests import digest_of
 from tallystick.integrations.langgraph.graph_checks import AFTER_MODEL
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
 
@@ -136,12 +135,12 @@ def guards_before(due: Collection[str], shape: Shape) -> set[str]:
     return set(order[: max((at for at, name in enumerate(order) if name in due), default=0)])
 
 
-def warnings_of_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
-    """Return the warnings, with their keys, for the nodes that a deploy has added or removed before the due ones."""
+def doubts_about_nodes(due: Collection[str], old: Shape, new: Shape) -> list[str]:
+    """Describe the nodes that a deploy has added or removed before the due ones."""
     return _skipped_nodes(due, old, new) + _removed_nodes(due, old, new)
 
 
-def _removed_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
+def _removed_nodes(due: Collection[str], old: Shape, new: Shape) -> list[str]:
     """A later node may have taken over the work of a finished one, unless those before the due ones were renamed."""
 
     def only_before_due(shape: Shape, other: Shape) -> list[str]:
@@ -149,21 +148,15 @@ def _removed_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[s
         return sorted(each for each in own if not _reached(shape, each).isdisjoint(due))
 
     removed = only_before_due(old, new)
-    text = (
-        "the node {!r} was removed when this turn may already have passed it. If a later node has taken over its work, "
-        "check whether an effect has happened twice"
-    )
+    text = "the node {!r} was removed when this turn may already have passed it, so a later node could repeat its work"
     is_renamed = len(only_before_due(new, old)) >= len(removed)
-    return [] if is_renamed else [(text.format(each), digest_of(["removed", each])) for each in removed]
+    return [] if is_renamed else [*map(text.format, removed)]
 
 
-def _skipped_nodes(due: Collection[str], old: Shape, new: Shape) -> list[tuple[str, str]]:
-    """Return a warning and its key for each added node that may guard a due one. `SkippedGuards` judges middleware."""
+def _skipped_nodes(due: Collection[str], old: Shape, new: Shape) -> list[str]:
+    """Describe each added node that may guard a due one. `SkippedGuards` judges middleware."""
     return [
-        (
-            f"the node {added!r} was added when this turn had already come to {end!r}, so it is skipped once",
-            digest_of(["skipped", added]),
-        )
+        f"the node {added!r} was added when this turn had already come to {end!r}, so it would be skipped"
         for added in sorted(new.keys() - old.keys())
         for end in new[added]["next"]
         if end in due and end in old and not (added.endswith(AFTER_MODEL) or _precedes(new, end, added))

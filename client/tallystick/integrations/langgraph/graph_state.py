@@ -1,4 +1,4 @@
-"""Report the values in a graph's state that change when `run_graph` continues from a checkpoint."""
+"""Refuse or report the values in a graph's state that change when `run_graph` continues from a checkpoint."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from langgraph.channels import UntrackedValue
 from langgraph.checkpoint.base import Checkpoint
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.integrations.langgraph.names import is_field
 from tallystick.integrations.langgraph.round_trips import (
     changed_field,
@@ -20,21 +20,22 @@ from tallystick.integrations.langgraph.round_trips import (
     unstored_attribute,
 )
 from tallystick.runs.pitfalls import warn_once
-from tallystick.runs.run import Run
 
 _LOADED_AS: Final[dict[type, str]] = {tuple: "list", Counter: "dict", OrderedDict: "dict", defaultdict: "dict"}
 
 
-def warn_of_untracked_fields(run: Run, graph: Any) -> None:
+def untracked_field_error(graph: Any) -> Invalid | None:
     """Look at the fields of a graph's output. Middleware has private ones, and knows that it may lose them."""
     names = getattr(graph, "output_channels", "")
     for name in () if isinstance(names, str) else names:
         if isinstance(graph.channels.get(name), UntrackedValue):
-            run.warn(
+            return Invalid(
                 f"the field {name!r} of the graph {graph.get_name()!r} is an UntrackedValue. Under run_graph, it is "
                 "empty after a failed attempt, a wait or a crash, and the result never has it. Make it a plain field, "
-                "or pass the value in `context`"
+                "or pass the value in `context`",
+                reason=Reason.GRAPH_NOT_DURABLE,
             )
+    return None
 
 
 def unknown_fields(graph: Any, checkpoint: Checkpoint) -> list[str]:
@@ -42,19 +43,14 @@ def unknown_fields(graph: Any, checkpoint: Checkpoint) -> list[str]:
     return sorted(name for name in checkpoint["channel_values"] if is_field(name) and name not in graph.channels)
 
 
-def warn_of_removed_fields(run: Run, names: list[str], newest: Checkpoint, start: Checkpoint | None) -> None:
-    """Take those fields for a turn that continues. A thread may also keep some that only earlier turns have written."""
-    for name in names:
-        if start is None or start["channel_versions"].get(name) != newest["channel_versions"].get(name):
-            run.warn(
-                f"this turn has written the field {name!r}, which the graph no longer has, so its nodes continue "
-                "without that value. Check what they have done. If you rename a field, keep the old one until the "
-                "open runs have ended"
-            )
+def written_fields(names: list[str], newest: Checkpoint, start: Checkpoint | None) -> list[str]:
+    """Return those that a turn has written. A thread may also keep some that only earlier turns have written."""
+    before = start["channel_versions"] if start else {}
+    return [name for name in names if before.get(name) != newest["channel_versions"].get(name)]
 
 
-def check_stored_values(run: Run, serde: SerializerProtocol, writes: list[tuple[str, Any]]) -> Invalid | None:
-    """Warn of the values in a task's output that will change, or return the refusal of that output."""
+def check_stored_values(serde: SerializerProtocol, writes: list[tuple[str, Any]]) -> Invalid | None:
+    """Return the refusal of a task's output that would lose data, and warn of containers that change their class."""
     if changed := changed_field(serde, (value for _, value in writes)):
         return Invalid(f"run_graph can't store the output of a task, because {changed}")
     for name, output in writes:
@@ -66,8 +62,8 @@ def check_stored_values(run: Run, serde: SerializerProtocol, writes: list[tuple[
                     f"the field {name!r} of a graph has a {type(value).__name__}, which is a {loaded} once the turn "
                     f"continues after a failed attempt, a wait or a crash. Use a {loaded} or a dataclass instead"
                 )
-        for what, problem in {*filter(None, map(_loss_of, nested_values([output])))}:
-            run.warn(f"a graph has {what} in {name!r}. LangGraph {problem}")
+        for what, problem in filter(None, map(_loss_of, nested_values([output]))):
+            return Invalid(f"a graph has {what} in {name!r}. LangGraph {problem}", reason=Reason.GRAPH_NOT_DURABLE)
     return None
 
 
@@ -80,8 +76,8 @@ def _loss_of(value: object) -> tuple[str, str] | None:
         )
     if isinstance(value, BaseException):
         return "an exception", (
-            "stores only its text, so it is a string after a failed attempt, a wait or a crash. Check which way the "
-            "graph has taken, and store the facts that later nodes need instead"
+            "stores only its text, so it is a string after a failed attempt, a wait or a crash. Store the facts that "
+            "later nodes need instead"
         )
     if isinstance(value, deque) and value.maxlen is not None:
         return "a deque with a maxlen", "doesn't store that limit, so the deque may grow. Cut a list to length instead"

@@ -9,7 +9,7 @@ from typing import Final
 from langchain_core.runnables.config import var_child_runnable_config
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.identity import WAITS
 from tallystick.runs.notes import BEGUN
@@ -56,7 +56,7 @@ class SubgraphStorage:
             self._on_loop(partial(notes.add, BEGUN, key, {"task": task.task}))
 
     def check_action(self, part: Part, action: Action) -> Invalid | None:
-        """Return the refusal of an effect or a wait in a subgraph that isn't stored, or warn if its keys stay."""
+        """Return the refusal of an effect or a wait in a subgraph that isn't stored."""
         if not (action.uses_key or action.label in WAITS) or (task := self._unstored_task(part)) is None:
             return None
         if not task.graph_ns:  # LangGraph takes it for a root graph, so nothing says which call of it this is.
@@ -65,9 +65,11 @@ class SubgraphStorage:
                 f"can't store or identify the tasks there, so effects could be repeated or share a key. {_REMEDY}"
             )
         if action.name == part.scope.inside:  # A step is stored, and notices other arguments by itself.
-            self._run.warn(
+            return Invalid(
                 f"{part.label} takes its effect key in a subgraph with checkpointer=False. After a failed attempt, a "
-                f"wait or a crash, all nodes of that subgraph run again, and may choose other arguments. {_REMEDY}"
+                f"wait or a crash, all nodes of that subgraph run again, and may choose other arguments. {_REMEDY}",
+                reason=Reason.GRAPH_NOT_DURABLE,
+                metadata={"loop": ""},
             )
         return None
 

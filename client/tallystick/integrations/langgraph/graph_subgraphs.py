@@ -16,6 +16,7 @@ from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy
 
 from tallystick._model.digests import digest_of
+from tallystick.integrations._loops.moved_keys import refuse_until_retry
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_checks import checks_text
 from tallystick.integrations.langgraph.graph_parts import Part
@@ -24,12 +25,12 @@ from tallystick.integrations.langgraph.graph_shape import (
     DEPLOY_EARLIER,
     SEND_AGAIN,
     Shape,
+    doubts_about_nodes,
     due_nodes,
     guards_before,
     has_nothing_in_common,
     obstacle,
     shape_of,
-    warnings_of_nodes,
 )
 from tallystick.integrations.langgraph.graph_storage import has_memory
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
@@ -116,13 +117,12 @@ class InvokedShapes:
             if not has_memory(ns) and (is_renamed or has_nothing_in_common(old, new)):
                 raise caller.refuse(_OTHER_SUBGRAPH.format(caller.label))
             due = due_nodes(found)
-            for warning, key in warnings_of_nodes(due, old, new):
-                self._run.loop.call_soon_threadsafe(self._run.replay.notes.warn, warning, key)
-            for node in sorted(filter(checks_text, guards_before(due, new) - old.keys())):
-                self._run.warn(
-                    f"{node} was added to a subagent of {caller.label} after its model had asked for tools, so those "
-                    "calls skip it. Check whether their effects are wanted"
-                )
+            guards = sorted(filter(checks_text, guards_before(due, new) - old.keys()))
+            skipped = [f"{node} was added after the model had asked for tools, which would skip it" for node in guards]
+            if doubts := [*doubts_about_nodes(due, old, new), *skipped]:  # This code can't wait for a hold.
+                problem = f"a subgraph of {caller.label} has changed: {'; '.join(doubts)}"
+                caller.refusal = refuse_until_retry(caller.scope, problem, "Deploy the earlier graph if that matters")
+                caller.raise_refusal()
         self._unstored[ns] = new, name
 
     def note(self, ns: str) -> None:

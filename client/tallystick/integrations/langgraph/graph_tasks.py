@@ -43,7 +43,7 @@ from tallystick.integrations._loops.cut_calls import (
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
 from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
-from tallystick.integrations._loops.moved_keys import check_first_key
+from tallystick.integrations._loops.moved_keys import check_first_key, refuse_until_retry
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.integrations._loops.reruns import Reruns
 from tallystick.integrations.langgraph.effect_inputs import content_digest
@@ -64,7 +64,7 @@ from tallystick.integrations.langgraph.graph_journal import (
     refuse_cleanup,
     scope_of_interrupt,
 )
-from tallystick.integrations.langgraph.graph_order import StartOrder, warn_if_uneven
+from tallystick.integrations.langgraph.graph_order import StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part, stable_json
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
@@ -90,10 +90,6 @@ from tallystick.workflows.execution import Execution
 from tallystick.workflows.uncounted_calls import watching_calls
 from tallystick.workflows.values import Suspended
 
-_OTHER_ARGUMENTS: Final = (
-    "{} runs again with the same effect_key but other arguments, so its result may not describe the effect that has "
-    "happened. Check that effect. If middleware changes the arguments, compute them in a step"
-)
 _NS: Final = "langgraph_checkpoint_ns"
 _TASK_IDS: Final = re.compile(r":[^|]*")
 _LAST_INPUT: Final[ContextVar[tuple[UUID, object] | None]] = ContextVar("tallystick_graph_input", default=None)
@@ -152,7 +148,7 @@ class GraphTasks(BaseCallbackHandler):
         """By their `ns`, the nodes whose last attempts have failed. Of parallel errors, LangGraph raises one."""
         self.interrupted_steps: Final[dict[str, str]] = {}
         self.finished_with_tools: Final[set[str]] = set()
-        self.mixes_answers = self.has_called_model = self._was_cut = False
+        self.mixes_answers = self._was_cut = False
         self._held_starts: dict[UUID, Callable[[], Awaitable[None]]] = {}
         """What tasks and tools have to await before they start."""
         self._journal = TaskJournal(scope.run, answered, self._on_loop)
@@ -175,7 +171,6 @@ class GraphTasks(BaseCallbackHandler):
         self._settling = Settling(self._execution, self._parts, self._open, self._chains, self._subgraphs, self._end)
         self.callbacks: Final = [_Waiting(self, self._run.loop), self]
         self._failed_names: dict[tuple[Scope, str], list[str]] = {}
-        self._callers: dict[str, Scope] = {}
         self._lock = threading.Lock()
         self.permits = GraphPermits(scope.run, self._write_notes) if options.model.limit or options.tool.limit else None
         self._timeouts = Timeouts(self._open, timed_out)
@@ -237,6 +232,7 @@ class GraphTasks(BaseCallbackHandler):
             self._subgraphs[run_id] = ns
         self._order.check_subgraph(task, ns, given, is_continued=bool(found))
         self.shapes.check(task, ns, found, cast("list[object]", given)[1])
+        self._order.check_same_input(task, ns)
         if is_invoked:
             self._begin_subgraph(run_id, self._parts[run_id], ns)
         if found:
@@ -258,7 +254,7 @@ class GraphTasks(BaseCallbackHandler):
 
     def _check_call(self, part: Part, action: Action) -> None:
         """Stop a part before it acts out of turn, or repeats an effect with another key."""
-        refuse_cleanup(part, action.label, action.handling)
+        refuse_cleanup(action.handling)
         task = self._parts.get(part.ns, part)
         if self._is_beside_subgraph(part, action):
             self._journal.leave_out(action.name)
@@ -271,14 +267,19 @@ class GraphTasks(BaseCallbackHandler):
             self._reruns.check_tool(part.label, action, task.graph_ns + part.arguments, task.graph_step)
         if uses_key and not (part.has_used_key or task.refusal):
             part.has_used_key, is_own = True, action.name == part.scope.inside
-            self._handlers.check_key(part, [task, *(callers := self._tasks_around(task))], self._turn)
-            if callers and not task.is_function:
-                self._order.check_key(callers[0], task.graph_ns, part.label)
-            if is_own and self._journal.has_other_arguments(part):
-                self._run.warn(_OTHER_ARGUMENTS.format(part.label))
-            task.refusal = check_first_key(part.scope, part.label, is_own=is_own)
-        if task.refusal:
-            raise task.refusal
+            if action.name.startswith(self._run.name):  # With `once_per`, the key is always the same.
+                task.refusal = self._check_same_effect(part, action, [task, *self._tasks_around(task)])
+            task.refusal = task.refusal or check_first_key(part.scope, part.label, is_own=is_own)
+        task.raise_refusal()
+
+    def _check_same_effect(self, part: Part, action: Action, tasks: list[Part]) -> Invalid | None:
+        """Return an error if an earlier attempt's effect gets another key now, or its key another effect."""
+        if action.name == part.scope.inside and self._journal.has_other_arguments(part):
+            problem = f"{part.label} runs again with the same effect_key but other arguments"
+            remedy = "Check which effect has happened. If middleware changes the arguments, compute them in a step"
+            if error := refuse_until_retry(part.scope, problem, remedy):
+                return error
+        return self._handlers.check_key(part, tasks, self._turn) or self._order.check_key(part, action.label, tasks)
 
     def _is_beside_subgraph(self, part: Part, action: Action) -> bool:
         is_own_call = action.scope is part.scope and action.name != part.scope.inside
@@ -287,7 +288,7 @@ class GraphTasks(BaseCallbackHandler):
     def _check_end(self, run_id: UUID) -> None:
         if (part := self._open.get(run_id)) and part.refusal:  # Its code may have caught the refusal.
             self._end(run_id, part.refusal)
-            raise part.refusal
+            part.raise_refusal()
 
     async def _reach_end(self, run_id: UUID, error: BaseException | None) -> None:
         """Wait until the journal lets an awaited task or tool end."""
@@ -376,7 +377,6 @@ class GraphTasks(BaseCallbackHandler):
             self._handlers.task_begins(part, self._turn)
             if part.is_function:
                 is_new_start = self._order.check_function(self._parts[parent.ns], part.label, path[2])
-                warn_if_uneven(parent, part.label)
                 self._parts[parent.ns].counted_starts += 1
                 stored = self.errors.function_begins(part)
                 part.entry = next(reversed(parent.started.copy().values()), None)
@@ -454,7 +454,6 @@ class GraphTasks(BaseCallbackHandler):
         return self._parts.get(task.ns.partition("|")[0], task)
 
     def on_llm_start(self, serialized: dict[str, Any] | None, *_: Any, run_id: UUID, **event: Any) -> None:
-        self.has_called_model = True
         model = (event.get("metadata") or {}).get("ls_model_name") or (serialized or {}).get("name", "")
         part = self._begin_call(run_id, event, "model", None, self._options.model, model)
         part.used = PartialUsage(part.model)
@@ -519,6 +518,9 @@ class GraphTasks(BaseCallbackHandler):
 
     def _end_call(self, run_id: UUID, output: object) -> None:
         part = self._open.get(run_id)
+        if part and part.has_inner_interrupt:
+            check_interrupts(part)
+            self._check_end(run_id)
         if part and self.permits and self.permits.has_missed(run_id):
             raise Invalid(f"{part.label} has blocked the event loop, so it couldn't wait for its limit. Use ainvoke")
         if part and isinstance(output, ToolMessage) and output.status == "error" and part.scope.has_used_key:
@@ -557,6 +559,8 @@ class GraphTasks(BaseCallbackHandler):
         self._end_with_result(run_id)
 
     def _end_with_result(self, run_id: UUID) -> None:
+        if part := self._open.get(run_id):
+            check_interrupts(part)
         self._check_end(run_id)
         self._end(run_id, None)
 
@@ -614,11 +618,6 @@ class GraphTasks(BaseCallbackHandler):
         """A task is known by its place, since its id changes after a crash if its checkpoint wasn't stored."""
         ns, label = metadata[_NS], f"task/{metadata['langgraph_node']}"
         place = [_TASK_IDS.sub("", ns) if is_watched else ns, metadata["langgraph_step"], metadata["langgraph_path"]]
-        if self._callers.setdefault(outer.inside, outer) is not outer:
-            self._run.warn(
-                f"a retry has started the subgraph or @task around {label} again, so its effects get new keys and may "
-                "happen twice. Leave such retries to run_graph, which continues where the error was"
-            )
         tasks = self._scope(outer, _tasks_in(outer))
         digest = call_digest(label, self._turn if outer is self._root.scope else outer.inside, stable_json(place))
         scope = self._scope(tasks, call_name(self._run.name, label, digest, 1))
@@ -716,7 +715,7 @@ class GraphTasks(BaseCallbackHandler):
         if part.label != "model":
             self._check_call(parent, Action(parent.scope, part.label, part.scope.inside))
         part.scope.on_call = partial(self._check_call, part)
-        part.scope.before_call = lambda call: refuse_cleanup(part, call.label, call.caller.handling)
+        part.scope.before_call = lambda call: refuse_cleanup(call.caller.handling)
         self._parts[run_id] = self._open[run_id] = part
         part.parent, part.is_silent = parent, parent.is_silent
         part.runner = self._runner()
@@ -752,7 +751,8 @@ class GraphTasks(BaseCallbackHandler):
         self._check_repeats(part, error)
         self._pass_on_refusal(part, error)
         record_tool_end(part, error)
-        check_interrupts(part, error)
+        if isinstance(error, GraphInterrupt) and part.parent:
+            part.parent.has_inner_interrupt = True
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
@@ -828,8 +828,6 @@ class GraphTasks(BaseCallbackHandler):
 
     def _check_repeats(self, part: Part, error: BaseException | None) -> None:
         """Notice what would go wrong when the task of a part that has just ended runs again."""
-        if part.is_function and part.parent:
-            part.parent.has_uneven_tasks = any(each.parent is part.parent for each in [*self._open.values()])
         if isinstance(error, GraphInterrupt):
             if part.parent and part.is_call:  # The tools beside an interrupted one haven't led to its question.
                 part.parent.has_asking_tool = True

@@ -1,4 +1,4 @@
-"""The thread of a turn of `run_graph`: which one it gets, who owns it, and whether it has unexpected state."""
+"""The thread of a turn of `run_graph`: which one it gets, who owns it, and whether it may continue that one."""
 
 from __future__ import annotations
 
@@ -9,30 +9,25 @@ from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 from langgraph.channels import BinaryOperatorAggregate
-from langgraph.pregel import Pregel
+from langgraph.checkpoint.base import CheckpointTuple
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import MAIN
 from tallystick._model.thread_names import owner_mark
 from tallystick.agents.agent import Agent
-from tallystick.errors import Conflict, Invalid
+from tallystick.errors import Conflict, Invalid, Reason
+from tallystick.integrations.langgraph.graph_shape import DEFAULT_NAME
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.runs.identity import ASK, RECEIVE, WAIT_FOR, once_name
+from tallystick.runs.identity import once_name
 from tallystick.runs.log import returning
-from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution
 
 _OWNER: Final = "tallystick_owner"
 _GRAPH: Final = "tallystick_graph"
 _RUN: Final = "tallystick_workflow_run"
-_INPUTS: Final = (ASK, RECEIVE, WAIT_FOR)
-"""The calls by which a chat that lives in one run gets its next message."""
-_CONTINUED: Final = (
-    "continues the default thread of the graph {!r}, and gets its earlier messages. Pass a new thread_id for each "
-    "item, or a fixed one if the turns are one conversation"
-)
 
 
 @dataclass
@@ -41,12 +36,12 @@ class _Shared:
 
     Attributes:
         owner: the id with which the agent marks its threads, once a turn has read it.
-        graphs: the name and the nodes of the first graph on each default thread.
+        first_turns: by its id, the place in the run of the first turn on each default thread.
     """
 
     owner: str = ""
     reading_owner: asyncio.Lock = field(default_factory=asyncio.Lock)
-    graphs: dict[str, tuple[str, list[str]]] = field(default_factory=dict)
+    first_turns: dict[str, list[JSON]] = field(default_factory=dict)
 
 
 _SHARED: Final[WeakKeyDictionary[object, _Shared]] = WeakKeyDictionary()
@@ -70,52 +65,66 @@ class TurnThread:
         self._is_default = chosen is None and has_memory and not is_subagent
         self._is_new = chosen is None and not self._is_default
 
-    def warn_if_shared(self) -> None:
-        """Warn if the run has used this default thread for another graph. Unnamed ones differ only by their nodes."""
-        own = self._graph.get_name(), sorted(self._graph.nodes)
-        if self._is_default and (first := self._shared.graphs.setdefault(self.id, own)) != own:
-            self._warn_of_other_graph(first[0])
+    def take(self, home: list[JSON]) -> None:
+        """Record that a turn has begun at this place in the run, now or in an earlier execution."""
+        if self._is_default:
+            self._shared.first_turns.setdefault(self.id, home)
 
-    async def begin(self, saver: TallystickSaver, given: object, home: list[JSON]) -> tuple[str, str, str]:
-        """Return the thread's id, its newest checkpoint and its owner. `home` is the turn's place in the run."""
+    async def begin(
+        self, saver: TallystickSaver, given: object, home: list[JSON], *, is_allowed: bool
+    ) -> tuple[str, str, str]:
+        """Return the thread's id, its newest checkpoint and its owner.
+
+        Args:
+            home: the turn's place in the run.
+            is_allowed: a person has let this turn replace a stored one.
+
+        Raises:
+            Invalid: the default thread has a conversation that may be of another item.
+        """
         run, thread_id = self._scope.run, self.id
         if self._is_new:
             thread_id = f"{self._agent.name}/{digest_of([run.effect_seed, run.name, *home])}"
-            if any(each.checkpointer is True for each in self._subgraphs()):
-                run.warn(
-                    f"the graph {self._graph.get_name()!r} gets a new thread for each call, so its subgraph with "
-                    "checkpointer=True remembers nothing from earlier ones. Pass a thread_id"
-                )
         newest = await saver.aget_tuple({"configurable": {"thread_id": thread_id}})
         metadata: Mapping[str, object] = newest.metadata if newest else {}
         owner = await self._mark(saver, thread_id, str(metadata.get(_OWNER)))
-        if newest and self._is_default:
-            self._warn_if_not_reset(given, newest.checkpoint["channel_values"])
-            if _GRAPH in metadata and metadata[_GRAPH] != self._graph.get_name():
-                self._warn_of_other_graph(str(metadata[_GRAPH]))
-            elif _RUN in metadata:
-                self._warn_if_new_item(has_same_run=metadata[_RUN] == run.name)
+        if newest and self._is_default and (problem := self._doubt(newest, given, home, is_allowed=is_allowed)):
+            message = (
+                f"the graph {self._graph.get_name()!r} would continue the default thread {thread_id!r}, although "
+                f'{problem}. Say which thread it gets, with config={{"configurable": {{"thread_id": ...}}}}'
+            )
+            await refuse(self._scope, Invalid(message, reason=Reason.SHARED_THREAD, metadata={"loop": ""}))
         return thread_id, newest.checkpoint["id"] if newest else "", owner
 
-    def _warn_if_new_item(self, *, has_same_run: bool) -> None:
-        """Warn if this turn may have nothing to do with the last one on its default thread."""
-        run, problem = self._scope.run, _CONTINUED.format(self._graph.get_name())
-        if has_same_run:
-            # A fixed script of prompts looks the same as a loop over items, so this goes only to the log.
-            has_input = any(each in run.replay.made_labels or run.replay.stored.has_label(each) for each in _INPUTS)
-            if not (self.is_separate or has_input):
-                warn_once(f"a further turn in one run {problem}")
-        elif cast("Execution", run.execution).scheduled:
-            run.warn(f"this scheduled run {problem}")
-        elif self.is_separate:
-            run.warn(f"a turn with the same key as in an earlier run {problem}")
+    def _doubt(self, newest: CheckpointTuple, given: object, home: list[JSON], *, is_allowed: bool) -> str:
+        """A default thread is one chat, to which each run adds a turn. Return why this turn may be no part of it."""
+        metadata: Mapping[str, object] = newest.metadata
+        is_own = metadata.get(_RUN) == self._run_id
+        if self._shared.first_turns.get(self.id, home) != home or (is_own and not is_allowed):
+            return "this run has had a turn there, which may have been for another item"
+        if is_own or _RUN not in metadata:  # Without it, the thread has been moved here to be continued.
+            return ""
+        if (other := metadata.get(_GRAPH)) not in (None, DEFAULT_NAME, self._graph.get_name()):
+            return f"that has the messages of the graph {other!r}"
+        if self.is_separate:
+            return "an earlier run has used the same key, perhaps for another item"
+        if cast("Execution", self._scope.run.execution).scheduled:
+            return "this run is scheduled, so it may be meant to begin empty"
+        values = newest.checkpoint["channel_values"]
+        for name, value in given.items() if isinstance(given, Mapping) else ():
+            has_reducer = isinstance(self._graph.channels.get(name), BinaryOperatorAggregate)
+            if has_reducer and name != "messages" and _is_empty(value) and not _is_empty(values.get(name)):
+                return f"its input has an empty {name!r}, in which a reducer would keep what earlier turns have put"
+        return ""
 
-    def _subgraphs(self) -> list[Graph]:
-        return [each for _, each in self._graph.get_subgraphs(recurse=True) if isinstance(each, Pregel)]
+    @property
+    def _run_id(self) -> str:
+        run = self._scope.run
+        return digest_of([run.effect_seed, run.name])
 
     def metadata(self, owner: str) -> dict[str, str]:
         """Return what the turn's checkpoints have to store for the `begin` of the next turn."""
-        return {_OWNER: owner, _GRAPH: self._graph.get_name(), _RUN: self._scope.run.name}
+        return {_OWNER: owner, _GRAPH: self._graph.get_name(), _RUN: self._run_id}
 
     async def _mark(self, saver: TallystickSaver, thread_id: str, last_owner: str) -> str:
         """If the thread is named after the agent, mark it and return an id that lasts until the agent is deleted."""
@@ -148,23 +157,6 @@ class TurnThread:
                 with outside_runs():
                     shared.owner = str(await run.replay.log.step(once_name("langgraph.owner", ()), new, repeats=True))
         return shared.owner
-
-    def _warn_of_other_graph(self, other: str) -> None:
-        self._scope.run.warn(
-            f"the graph {self._graph.get_name()!r} continues the thread of another graph ({other!r}), and gets its "
-            "messages. Unless it was only renamed, give each graph its own thread_id, or the same one if they should "
-            "share a conversation"
-        )
-
-    def _warn_if_not_reset(self, given: object, values: Mapping[str, object]) -> None:
-        """Warn if the input has an empty value for a field whose reducer keeps the `values` of earlier turns."""
-        for name, value in given.items() if isinstance(given, Mapping) else ():
-            has_reducer = isinstance(self._graph.channels.get(name), BinaryOperatorAggregate)
-            if has_reducer and _is_empty(value) and name in values and not _is_empty(values[name]):
-                self._scope.run.warn(
-                    f"the input of the graph {self._graph.get_name()!r} has an empty {name!r}, but a reducer keeps "
-                    "what earlier turns have put there. To begin without those turns, pass a new thread_id"
-                )
 
 
 def _is_empty(value: object) -> bool:

@@ -31,7 +31,7 @@ from tallystick._model.question_names import YES_AND_NO
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
-from tallystick.integrations._loops.agent_context import check_skipped, find_change, snapshot
+from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.integrations._loops.errors import is_outage
@@ -51,11 +51,11 @@ from tallystick.integrations.langgraph.graph_checks import (
     checks_text,
     is_in_guardrail,
 )
-from tallystick.integrations.langgraph.graph_continuing import Continuation
+from tallystick.integrations.langgraph.graph_continuing import Continuation, hold_for_change
 from tallystick.integrations.langgraph.graph_defaults import GraphDefaults, ToolSchemas
 from tallystick.integrations.langgraph.graph_handlers import ErrorHandlers
 from tallystick.integrations.langgraph.graph_journal import INTERRUPT, ONCE_LABEL, AnsweredInterrupts
-from tallystick.integrations.langgraph.graph_parts import Part
+from tallystick.integrations.langgraph.graph_parts import FINAL_REASONS, Part
 from tallystick.integrations.langgraph.graph_secrets import check_secrets
 from tallystick.integrations.langgraph.graph_shape import (
     DEFAULT_NAME,
@@ -67,8 +67,8 @@ from tallystick.integrations.langgraph.graph_shape import (
 from tallystick.integrations.langgraph.graph_state import (
     check_stored_values,
     unknown_fields,
-    warn_of_removed_fields,
-    warn_of_untracked_fields,
+    untracked_field_error,
+    written_fields,
 )
 from tallystick.integrations.langgraph.graph_storage import has_memory
 from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, watch_graphs
@@ -91,6 +91,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
+from tallystick.runs.refusals import refuse
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.unsaved_turns import UnsavedTurn
@@ -149,7 +150,8 @@ async def run_graph(
         graph: It has no checkpointer, or a `TallystickSaver`.
         input, config, context: As for `graph.ainvoke`. The default `thread_id` is the agent's name if the graph has
             `messages` or a checkpointer. Any other graph gets a new thread below that name for each call, and so does
-            the subagent of another framework.
+            the subagent of another framework. A default thread is one chat with one graph, to which each run adds
+            one turn. For further turns, and to continue it under a key or a schedule, pass the `thread_id`.
         key: Identifies the turn, so that a deploy may reword its input. Calls in several tasks each need one. With a
             key, the default `thread_id` is `AGENT/KEY` in place of the agent's name.
         model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
@@ -165,7 +167,8 @@ async def run_graph(
         Conflict: Another turn has continued the thread since this one began, an edit has skipped its interrupt, or a
             deleted agent has left it.
         Invalid: The caller is no async workflow, the graph has breakpoints or another kind of checkpointer, the
-            default thread is that of another agent, or a deploy has removed or moved the node at which the turn is.
+            default thread may be that of another item or agent, or a deploy has removed or moved the node at
+            which the turn is.
         NotFound: A replay needs the turn's last checkpoint, which has been removed. If the run had made further
             calls, it is held instead.
         QuotaExceeded: A node, a tool or all models together have used their ten reports since the budget ran out.
@@ -201,7 +204,6 @@ async def run_graph(
         # A config that a node passes on also has LangGraph's own entries, which differ each time.
         own = {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))}
         thread = TurnThread(scope, graph, settings.get("thread_id"), key, is_subagent=loop.is_subagent)
-        thread.warn_if_shared()
         turn = _Turn(scope, loop, graph, saver, options, config, context, thread)
         cast("LoopInput", loop.given).add(
             {"conversation": thread.id, "config": outline(own)}, _code_of(graph, has_nodes=False)
@@ -278,8 +280,7 @@ class _Turn:
         self._defaults = GraphDefaults(scope, graph)
         self._shape = self._stored_shape = shape_of(graph)
         graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
-        for each in graphs:
-            warn_of_untracked_fields(scope.run, each)
+        self._untracked = next(filter(None, map(untracked_field_error, graphs)), None)
         self._has_checks = any(checks_text(name) for each in graphs for name in getattr(each, "nodes", ()))
 
     @property
@@ -295,8 +296,12 @@ class _Turn:
         return UnsavedTurn(self._scope.run.replay.notes, self._name)
 
     async def _begin(self, given: object) -> list[object]:
+        if self._untracked:
+            await refuse(self._scope, self._untracked)
         home = [self._scope.identity, self._loop.id]
-        return [*await self._thread.begin(self._saver, given, home), self._graph.get_name(), self._shape, home]
+        is_allowed = cast("LoopInput", self._loop.given).is_allowed
+        begun = await self._thread.begin(self._saver, given, home, is_allowed=is_allowed)
+        return [*begun, self._graph.get_name(), self._shape, home]
 
     async def run(self, given: object) -> Any:
         begun = await self._loop.call(
@@ -304,12 +309,13 @@ class _Turn:
         )
         self._thread_id, self._start, self._owner, name, shape, self._home = begun
         self._name = digest_of([self._scope.run.name, *self._home])
+        self._thread.take(self._home)
         await self._check_same_graph(name, shape)
         note = self._scope.run.replay.notes.get(BEGUN, self._shape_key)
         self._stored_shape = note.value["shape"] if note else shape
         if note := self._scope.run.replay.notes.get(BEGUN, self._context_key):
-            check_skipped(self._context, note.value)
-            self._variables.check_skipped(note.value)
+            await check_skipped(self._context, note.value)
+            await self._variables.check_skipped(note.value)
         if REFUSE_WRITE.get():
             await self._check_before_deploy()
         self._loop.reruns.turn = self._name
@@ -361,7 +367,7 @@ class _Turn:
         answers: dict[str, list[_Answer]] = {}
         in_steps, times = set[str](), Counter[str]()
         for number in itertools.count():
-            end = await self._call("graph.run", number, partial(self._advance, given, answers), context=self._context)
+            end = await self._call("graph.run", number, partial(self._advance, given, answers))
             asked = self._open_interrupts = end["interrupts"]
             self._last_asked = {each["key"].partition(":")[0] for each in asked}
             if not asked:
@@ -494,6 +500,8 @@ class _Turn:
             except Exception as error:
                 if tasks.permits:
                     await tasks.permits.wait_for_threads()
+                if error is self._refusal and self._refusal.reason in FINAL_REASONS:
+                    await refuse(scope, self._refusal)
                 if not isinstance(error, LateModelError):
                     await self._revise_text_after(error, tasks, given)
                     if final := self._final_error_beside(error, tasks, failures):
@@ -603,12 +611,6 @@ class _Turn:
                 "a subgraph calls tools, but run_graph doesn't store its tasks, so a replay may repeat those calls "
                 "with new keys. Compile it without a checkpointer argument, and invoke it without a thread_id"
             )
-        is_whole_turn = not (value is None or isinstance(value, Command) or self._raised)
-        if is_whole_turn and (limited := self._options.model.limit) and not tasks.has_called_model:
-            warn_once(
-                f"a graph has ended without calling a LangChain model, so limit {limited.limit.name!r} in model_calls "
-                "wasn't used. If a node calls a provider's SDK, move that request into a step with this limit"
-            )
         asked: list[_Asked] = []
         for id_, (place, raised) in self._raised.items():
             question = interrupts.question_of(self._saver.serde, place, raised, pins_tools=True)
@@ -706,19 +708,25 @@ class _Turn:
     def _check_output(self, ns: str, writes: list[tuple[str, Any]]) -> None:
         self._note_shape(ns)
         self._note_context()
-        self._refusal = self._refusal or check_stored_values(self._scope.run, self._saver.serde, writes)
-        check_secrets(self._scope.run, self._saver, writes)
+        self._refusal = self._refusal or check_stored_values(self._saver.serde, writes)
+        self._refusal = self._refusal or check_secrets(self._scope.run, self._saver, writes)
 
     def _note_error(self, task_id: str, error: BaseException, marks: list[tuple[str, Any]]) -> None:
-        if marks and isinstance(error, Exception):
+        if marks and isinstance(error, Invalid) and error.reason in FINAL_REASONS:
+            self._refusal = self._refusal or error  # Its handler could lead back to the node forever.
+        elif marks and isinstance(error, Exception):
             self._handlers.note_error(task_id, error, marks)
         elif self._tasks:
             self._tasks.errors.task_has_failed(task_id, error)
 
     def _note_context(self) -> None:
-        """Note a change of the context or a variable before a task's result is stored, since a replay skips it."""
-        run, change = self._scope.run, find_change(self._scope, "a graph's task", self._context, self._context_at_start)
-        change |= self._variables.find_change("a graph's task")
+        """Refuse or note a task's change to the context or a variable, since a replay skips that task."""
+        run, during = self._scope.run, "a graph's task"
+        snapshots = self._context_at_start, snapshot(self._context, self._scope)
+        if error := change_error(during, *snapshots):
+            self._refusal = self._refusal or error
+            return
+        change = find_change(during, *snapshots) | self._variables.find_change(during)
         note = run.replay.notes.get(BEGUN, self._context_key)
         if change and not (note and change.items() <= note.value.items()):
             run.loop.call_soon_threadsafe(run.replay.notes.replace, BEGUN, self._context_key, change)
@@ -746,13 +754,14 @@ class _Turn:
         while found and found.parent_config and found.metadata.get("source") == "update":
             found = await self._saver.aget_tuple(found.parent_config)
         self._check_own(found.metadata if found else {})
-        await self._continuation.check_nodes(self._at(), self._stored_shape, self._shape)
+        await self._continuation.check_nodes(scope, self._at(), self._stored_shape, self._shape)
         if found and last and found is not last:
             await self._continuation.check_edit(found.config, last.config, self._last_asked, scope)
         if self._tasks is None:  # Otherwise, this graph has written the checkpoint or was checked against it.
             if found and (names := unknown_fields(self._graph, found.checkpoint)):
                 start = await self._saver.aget_tuple(at) if (at := self._at_start()) else None
-                warn_of_removed_fields(scope.run, names, found.checkpoint, start.checkpoint if start else None)
+                for name in written_fields(names, found.checkpoint, start.checkpoint if start else None):
+                    await hold_for_change(scope, f"it no longer has the field {name!r}, which this turn has written")
             config = merge_configs(self._graph.config, self._config, self._at())
             skipped = SkippedGuards(self._graph, self._saver, config, self._context)
             with outside_runs():

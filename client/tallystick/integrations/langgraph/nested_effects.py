@@ -1,8 +1,8 @@
-"""Warn when an effect in a subgraph or a `@task` may be made again by a retry of the node around it.
+"""Refuse an effect in a subgraph or a `@task` that may be made again by a retry of the node around it.
 
 LangGraph numbers the subgraph runs and tasks that a node starts, and keeps counting when it retries the node. A retry
 therefore looks like a further call, with a namespace and checkpoints of its own, and either may be what the program
-means. So `once` makes the effect, and warns if another run or task of that node has used the name.
+means. So `once` is refused if another run or task of that node has used the name.
 
 The first user of a name is stored in the effects' agent of the node, as `/nested/DIGEST`, because the two may be
 executed by different processes.
@@ -10,21 +10,18 @@ executed by different processes.
 
 from __future__ import annotations
 
-import logging
 from contextlib import AbstractAsyncContextManager
 
 from tallystick import ops
 from tallystick._client import Client
 from tallystick._model.log import Consistency
 from tallystick._shared.calls import calls_of
-from tallystick.errors import NotFound
+from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.integrations.langgraph.names import Place, digest, effects_agent
 
-logger = logging.getLogger(__name__)
 
-
-async def warn_if_repeated(client: Client, checkpoints: list[tuple[Place, str]], own_ns: str, name: str) -> None:
-    """Record a name with each node around a task, and warn if another of that node's runs or tasks came first.
+async def repeat_error(client: Client, checkpoints: list[tuple[Place, str]], own_ns: str, name: str) -> Invalid | None:
+    """Record a name with each node around a task, and return an error if another of its runs or tasks came first.
 
     Args:
         checkpoints: those of the task's graph and of the graphs around it, outermost first.
@@ -39,14 +36,14 @@ async def warn_if_repeated(client: Client, checkpoints: list[tuple[Place, str]],
         user = digest(own_ns if "|" in ns and ":" not in ns else ns)[:32]
         agent, key = effects_agent(place.agent, checkpoint_id), digest(f"{node}|{name}")[:32]
         if await _first_user(client, agent, f"/nested/{key}", user) != user:
-            logger.warning(
-                "node %r of thread %r uses the name %r in more than one subgraph run or task, and `once` takes each "
-                "for an effect of its own. If the node or its tool was retried, the effect is made twice: retry the "
+            return Invalid(
+                f"the node {node.partition(':')[0]!r} uses the name {name!r} in more than one subgraph run or task, "
+                "so this call of `once` did not run its effect. If the node or its tool was retried, retry the "
                 "innermost node or task instead. If these are different effects, give each a name of its own",
-                node.partition(":")[0],
-                place.thread_id,
-                name,
+                reason=Reason.EFFECT_IN_DOUBT,
+                metadata={"field": "name"},
             )
+    return None
 
 
 def locked(client: Client, agent: str, name: str) -> AbstractAsyncContextManager[object]:

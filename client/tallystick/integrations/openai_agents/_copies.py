@@ -227,7 +227,7 @@ class DurableCopies:
 
     def _handoff(self, handoff: agents.Handoff[Any, Any]) -> agents.Handoff[Any, Any]:
         async def invoke(context: Any, arguments: str) -> Agent[Any]:
-            with checked_callback("on_handoff", [self.loop.id, self._replies], context.context):
+            async with checked_callback("on_handoff", [self.loop.id, self._replies], context.context):
                 return self.agent(await handoff.on_invoke_handoff(context, arguments))
 
         return _copy(handoff, on_invoke_handoff=invoke)
@@ -439,12 +439,10 @@ class DurableCopies:
             set_output(UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final")))
 
         call = partial(self.loop.call, is_tool=True, is_blocking=_is_blocking(tool), on_outcome=fill_in)
-        stored = await self._in_tool(
-            call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen, context=context.context)
-        )
+        stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if spent is None:
-            check_replayed_tool(function, context.context, stored)
+            await self._in_tool(check_replayed_tool(function, context.context, stored))
         else:
             self._hidden.forget(place)  # If a retry has made the call again, its new result is judged anew.
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.

@@ -79,7 +79,7 @@ from tallystick.integrations.pydantic_ai._hooked_results import keep_hooked_resu
 from tallystick.integrations.pydantic_ai._inserted_turns import note_turn
 from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._tool_outcomes import dump_as_shown, load_outcome
-from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome
+from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome, note_result
 from tallystick.integrations.pydantic_ai._unsaved import note_finished
 from tallystick.integrations.pydantic_ai._unused_replies import check_finished, count_rejected, counted_if_cut, metered
 from tallystick.runs.current import CURRENT
@@ -168,10 +168,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     adapter, this one uses `capture_run_messages`. So capture a subagent's messages yourself only inside its tool. A
     tool that reports its own usage gets no such warning.
 
-    A replay doesn't repeat a finished tool's changes to `deps`. If they were to the public data of `deps` or of its
-    dataclasses and models, the run is held before its next tool or effect, and `repeat` continues without them. A
-    change to a private attribute, or within an object of another class, only gives a warning. One deep within a
-    library's object isn't noticed.
+    A replay doesn't repeat a finished tool, so one that changes the public data in `deps` raises `Invalid`. If a replay
+    lacks its change to private data, the run is held. Libraries' objects and names with `cache` aren't looked at.
 
     If a turn is cut off, a reply that hooks or validators have yet to pass is withdrawn from the output and isn't
     saved. Any `Hooks` object counts as such a check. An answer from an output tool isn't in the output, so `emit` it.
@@ -297,7 +295,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
                     f"agent {self.name!r} runs on a thread that is not part of a run, so its calls aren't stored. If a "
                     "workflow has given this thread its work, await the agent in that workflow instead"
                 )
-            return await super().wrap_run(ctx, handler=handler)
+            note_result(result := await super().wrap_run(ctx, handler=handler), ctx.conversation_id)
+            return result
         around, key = _RUNNING.get(), (ctx.metadata or {}).get(_KEY)
         if (turn := OPEN_TURN.get()) and turn.place:
             turn.place.check_key(self.name, str(key))
@@ -346,6 +345,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             if "run_id" in restore_stamps(loop, 0, result.new_messages(), *fields):
                 _REORDERED.add(loop.scope)
             note_turn(loop, result.new_messages())
+            if around is None:
+                note_result(result, ctx.conversation_id)
             if turn is None:  # Otherwise its save gets the cancel, and keeps the answer.
                 await loop.before_return()
             return result
@@ -402,13 +403,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         return with_first_defaults(_loop_of(self.name, ctx), place, _RAW_OUTPUT.get(), output, schema)
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
-        calls = len(scope.asked) if (scope := CURRENT.get()) else 0
         if (running := _RUNNING.get()) and not ctx.partial_output:  # The new reply of a retry is judged anew.
             running.loop.enter_hooks([running.loop.last_reply, ctx.tool_call_id])
-        result = await handler(output)
-        if scope and output_context.has_function and len(scope.asked) == calls and not ctx.partial_output:
-            warn_once(f"a replay repeats the output function of agent {self.name!r}. Put any effect of it into a step")
-        return result
+        return await super().wrap_output_process(ctx, output_context=output_context, output=output, handler=handler)
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
@@ -554,7 +551,6 @@ class _Step:
             place,
             attempt,
             retry,
-            context=ctx.deps if is_tool else None,
             is_approved=is_tool and ctx.tool_call_approved,
             on_outcome=keep,
         )
@@ -562,7 +558,7 @@ class _Step:
             check_own_reply(self.name, stored, is_openai=False)
         added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
         if is_tool and spent is None:
-            check_replayed_tool(_function_of(params), ctx.deps, stored)
+            await check_replayed_tool(_function_of(params), ctx.deps, stored)
         if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
             ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
             added += skipped

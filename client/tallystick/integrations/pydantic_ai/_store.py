@@ -48,7 +48,7 @@ from tallystick.integrations.pydantic_ai._inserted_turns import (
     skip_if_saved,
 )
 from tallystick.integrations.pydantic_ai._late_turns import save_late
-from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, warning_if_unsaved, withdraw_finished
+from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, ON_SAVE, warning_if_unsaved, withdraw_finished
 from tallystick.runs.identity import call_digest
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 
@@ -120,6 +120,8 @@ class TallystickConversationStore(Connected, ConversationStore):
         if isinstance(conversation, StreamedRunResult):
             conversation = conversation.result
         turn = conversation.conversation if isinstance(conversation, AgentRunResult) else conversation
+        for note_save in ON_SAVE.get():
+            note_save(turn)
         if (caller := CURRENT.get()) is None or caller not in SCOPES_WITH_LOOPS:
             with _recording():
                 entries = await super().save(conversation, **options)
@@ -142,7 +144,10 @@ class TallystickConversationStore(Connected, ConversationStore):
             return await save_late(self, turn, options.get("scope"))
 
     def turn(self, conversation_id: str, *, scope: str | None = None) -> AbstractAsyncContextManager[Conversation]:
-        """Load or begin a conversation for one run of an agent. This needs Pydantic AI 2.82.
+        """Load or begin a conversation for one run of an agent, and save that run at the end of the block.
+
+        This needs Pydantic AI 2.82. To keep other messages than the agent's, call `save` in the block, which then
+        leaves out the runs before that call. An error after the agent's end saves nothing.
 
         If a workflow's turn is cancelled, times out or exceeds its usage limits after a tool call, it is saved as far
         as it got, in `scope`. The same holds if its model fails with an error that `tallystick.is_transient` accepts.
@@ -151,7 +156,7 @@ class TallystickConversationStore(Connected, ConversationStore):
         If the run is cancelled during the first model call, the prompt is saved. If the agent has a hook that wraps the
         run, a node or the request, that hook may still be checking the prompt, so the run gets a warning instead.
 
-        If another turn was saved meanwhile, a workflow's `save(result)` appends this one. It still conflicts after a
+        If another turn was saved meanwhile, a workflow appends this one. It still conflicts after a
         deletion, if deferred tool calls lie between the turns, or if this one has rewritten the history.
 
         A retried turn keeps the history that it had loaded. If another turn has been saved since and this one calls a
@@ -163,7 +168,7 @@ class TallystickConversationStore(Connected, ConversationStore):
 
         Example:
             async with store.turn("ann") as conversation:
-                await store.save(await bot.run(text, conversation=conversation))
+                result = await bot.run(text, conversation=conversation)
         """
         from tallystick.integrations.pydantic_ai._turns import open_turn
 

@@ -1,4 +1,4 @@
-"""Save what a turn has done if it is cut off, so that the next turn doesn't repeat its tool calls."""
+"""Save what a turn has done, even if it is cut off, so that the next turn doesn't repeat its tool calls."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, Literal, cast
 
-from pydantic_ai import Conversation, RunUsage, UsageLimitExceeded, capture_run_conversation
+from pydantic_ai import AgentRunResult, Conversation, RunUsage, UsageLimitExceeded, capture_run_conversation
 from pydantic_ai.conversation_store import ConversationStore
 from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, repair_messages
 
+from tallystick._model.digests import digest_of
+from tallystick._util.context_variables import setting
 from tallystick.integrations._loops.ends import saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations._loops.loop import NO_RESULT, Loop, model_output_digest
 from tallystick.integrations._loops.missed_turns import MissedCalls
 from tallystick.integrations.pydantic_ai._cut_turns import replies_in, save_rest
 from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
-from tallystick.integrations.pydantic_ai._unsaved import awaiting_save, withdraw_finished
+from tallystick.integrations.pydantic_ai._unsaved import ON_SAVE, awaiting_save, withdraw_finished
 from tallystick.runs.current import CURRENT
+from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
@@ -32,9 +35,12 @@ type Outcome = tuple[Any, Literal["success", "failed", "denied", "interrupted"]]
 
 @dataclass
 class OpenTurn:
-    """What a block of `store.turn` would save after a cancel, an exceeded limit or an outage of the model.
+    """What a block of `store.turn` saves at its end, or after a cancel, an exceeded limit or an outage of the model.
 
     Attributes:
+        caller, outer: the scope of the block's code, and the block around it.
+        finished: the agents' runs that have ended since the code last saved the conversation.
+        saved: the replies that the code has saved, or None if it has saved nothing.
         place: None outside a workflow and its tools.
         read_missed_calls: returns the tool calls of the turns that were saved since this one loaded its history.
         complete: sets the attributes below once the agent has stopped.
@@ -46,6 +52,9 @@ class OpenTurn:
         outcomes: by the ids of tool calls, what the model gets if the agent has no result for them.
     """
 
+    conversation_id: str
+    caller: Scope | None
+    outer: OpenTurn | None
     new_messages: Callable[[], list[ModelMessage]]
     place: TurnPlace | None
     read_missed_calls: Callable[[], Awaitable[MissedCalls]]
@@ -56,6 +65,24 @@ class OpenTurn:
     is_unchecked: bool = False
     is_prompt_checked: bool = False
     outcomes: dict[str, Outcome] = field(default_factory=dict)
+    finished: list[AgentRunResult[Any]] = field(default_factory=list)
+    saved: set[str] | None = None
+
+    def note_save(self, conversation: Conversation) -> None:
+        """Take a save by the code of the block, which has thereby chosen what to keep of the runs so far."""
+        if conversation.conversation_id != self.conversation_id:
+            return
+        if self.caller and self.caller is not CURRENT.get():  # A replay skips the step that saves.
+            for each in self.finished:
+                self.caller.run.replay.notes.replace(BEGUN, _saved_key(each), {})
+        self.finished, self.saved = [], {*(self.saved or ()), *replies_in(conversation.messages)}
+
+    def unsaved_results(self) -> list[AgentRunResult[Any]]:
+        """Return what the block has to save at its end."""
+        if self.caller and self.caller.run.replay.stored.has_old_calls:  # Its history has no such save.
+            return []
+        notes = self.caller.run.replay.notes if self.caller else None
+        return [each for each in self.finished if not (notes and notes.get(BEGUN, _saved_key(each)))]
 
     def check_next_run(self, conversation_id: str | None, history: list[ModelMessage]) -> None:
         """If the block starts over after a failure, leave the failed turn out, since it would follow the answer."""
@@ -107,6 +134,23 @@ class OpenTurn:
 OPEN_TURN: Final[ContextVar[OpenTurn | None]] = ContextVar("tallystick_turn", default=None)
 
 
+def note_result(result: AgentRunResult[Any], conversation_id: str | None) -> None:
+    """Let the block around an agent save its run. A result has the messages of the runs that it continues."""
+    turn, replies = OPEN_TURN.get(), replies_in(result.all_messages()).keys()
+    while turn and turn.conversation_id != conversation_id:
+        turn = turn.outer
+    if turn and turn.caller is CURRENT.get() and not replies <= (turn.saved or set()):
+        turn.finished = [*(each for each in turn.finished if _last_reply(each) not in replies), result]
+
+
+def _last_reply(result: AgentRunResult[Any]) -> str:
+    return next(reversed(replies_in(result.all_messages())), "")
+
+
+def _saved_key(result: AgentRunResult[Any]) -> str:
+    return digest_of(["saved in a step", _last_reply(result)])
+
+
 @asynccontextmanager
 async def open_turn(
     store: ConversationStore, conversation_id: str, scope: str | None, digests: Callable[[Scope], list[str]]
@@ -116,6 +160,14 @@ async def open_turn(
     def new_messages() -> list[ModelMessage]:
         made = captured.conversation
         return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
+
+    async def save_finished() -> None:
+        for result in opened.unsaved_results():
+            await store.save(result, scope=scope)
+        # An agent without the adapter reports no result. In a workflow, a replay wouldn't get the same one.
+        has_answer = any(each.kind == "response" and each.state == "complete" for each in new_messages()[-1:])
+        if opened.saved is None and place is None and has_answer and not opened.failure and captured.conversation:
+            await store.save(captured.conversation, scope=scope)
 
     async def save_so_far() -> None:
         if caller and (messages := await opened.to_save(caller)) and captured.conversation:
@@ -147,11 +199,13 @@ async def open_turn(
         if place and execution and not place.scope.inside:
             execution.control.direct_model_calls.captured = captured  # It hides the workflow's own capture.
         around = OPEN_TURN.get()
-        OPEN_TURN.set(opened := OpenTurn(new_messages, place, read_missed_calls))
+        OPEN_TURN.set(opened := OpenTurn(conversation_id, caller, around, new_messages, place, read_missed_calls))
         try:
             loaded = await store.load(conversation_id, scope=scope) or Conversation(conversation_id=conversation_id)
             history += loaded.messages
-            yield loaded
+            with setting(ON_SAVE, (*ON_SAVE.get(), opened.note_save)):
+                yield loaded
+                await save_finished()
         except (asyncio.CancelledError, Exception) as error:
             if opened.failure or isinstance(error, asyncio.CancelledError):
                 await save_so_far()

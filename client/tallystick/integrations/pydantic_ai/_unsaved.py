@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import MappingProxyType
@@ -23,11 +23,13 @@ IN_TURNS: Final[ContextVar[Mapping[tuple[Scope | None, str | None], _Finished]]]
     "tallystick_turn_ids", default=MappingProxyType({})
 )
 """A workflow's blocks of `store.turn` around the code, by caller and conversation, with their finished loops."""
+ON_SAVE: Final[ContextVar[tuple[Callable[[Conversation], None], ...]]] = ContextVar("tallystick_on_save", default=())
+"""Tells each block of `store.turn` around the code what that code saves."""
 
 
 @contextmanager
 def awaiting_save(caller: Scope, conversation_id: str) -> Iterator[None]:
-    """Follow a block of `store.turn`. If it ends normally without a save, the code has chosen to drop the turn."""
+    """Follow a block of `store.turn`. If it ends normally, it has saved all that its code wants to keep."""
     finished: _Finished = []
     try:
         with setting(IN_TURNS, {**IN_TURNS.get(), (caller, conversation_id): finished}):
