@@ -123,7 +123,7 @@ class UncountedCalls:
         return warnings
 
     @pytest.mark.long(keep=2)
-    def test_under_a_limit_a_subagent_without_its_adapter_gets_one_warning(self, inner):
+    def test_under_a_limit_a_subagent_without_its_adapter_is_refused_if_that_shows_in_time(self, inner):
         ask, adapter = SUBAGENTS[inner]
         assert [adapter in each for each in self._warnings(inner, ask, {}, {"limit": MODELS})] == [True]
 
@@ -153,7 +153,11 @@ class UncountedCalls:
             await ask()
 
         ask, adapter = SUBAGENTS[inner]
-        assert [adapter in each and "a replay can repeat" in each for each in warnings_of(body, {})] == [True]
+        if inner == "pydantic_ai":
+            assert [adapter in each for each in warnings_of(body, {})] == [True]
+            return
+        with pytest.raises(tallystick.Invalid, match=tallystick.Reason.NOT_RECORDED):
+            warnings_of(body, {})
 
     @pytest.mark.long(keep=1)
     def test_an_agent_with_its_adapter_or_in_a_step_gets_no_warning(self, inner):

@@ -26,6 +26,20 @@ class CurrentScope:
         """Whether the running code is within `narrowed_by`."""
         return self._narrow.get() is not None
 
+    @property
+    def is_decided(self) -> bool:
+        """Whether the running code has a scope, or has none on purpose, as within `outside_runs` and `as_it_is`."""
+        return self.variable.get(False) is not False
+
+    @contextmanager
+    def as_it_is(self) -> Iterator[None]:
+        """Within the block, count the present scope or its lack as intended."""
+        token = self.set(self.variable.get())
+        try:
+            yield
+        finally:
+            self.reset(token)
+
     @contextmanager
     def narrowed_by(self, narrow: Callable[[Scope], Scope]) -> Iterator[None]:
         """Within the block, let `get` return what a function returns for the scope that the code has entered."""

@@ -62,7 +62,6 @@ from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_values import StepError
 from tallystick.runs.steps import StepRequests
-from tallystick.runs.threads import watching_threads
 from tallystick.v1 import lease_pb2
 
 if TYPE_CHECKING:
@@ -182,8 +181,15 @@ class Runs:
                     await self._find_former(former_runs(values, arguments, partial(run_identity, function))) or found
                 )
             classes = classes_in([values])
+            if has_objects(classes) and not found.earlier and loses_content(values):  # An open run may be an older one.
+                raise Invalid(
+                    f"an argument of {function_name(function)} has a secret, a hidden field or a field of a subclass. "
+                    "Those don't identify a run, so a later call could get this one's results",
+                    reason=Reason.AMBIGUOUS_CALL,
+                    advice="Pass a plain id, and load the rest inside the function.",
+                )
             if resume and has_objects(classes):
-                await self._check_classes(function, found, classes, values)
+                await self._check_classes(function, found, classes)
             if not resume:
                 await self._end(found.name, self._log(found), may_have_questions=_has_questions(lease))
                 found = _Found(next_run(identity_of(found.name), ended_name(found.name)))
@@ -214,7 +220,7 @@ class Runs:
             self._has_ended_run = False
             call = RunCall(scope)
             try:
-                with watching_threads(), span:
+                with span:
                     try:
                         yield call
                     except Exception as error:
@@ -362,7 +368,7 @@ class Runs:
                 return _Found(name, earlier)
         return None
 
-    async def _check_classes(self, function: Callable[..., object], found: _Found, own: str, values: object) -> None:
+    async def _check_classes(self, function: Callable[..., object], found: _Found, own: str) -> None:
         """Refuse to continue a run that is known to have had other arguments, although their JSON is the same."""
         if not (begun_seq := min((step.begun_seq for step in found.earlier if not is_error(step.name)), default=0)):
             return
@@ -377,8 +383,6 @@ class Runs:
                 advice="If you have renamed the class, finish that run under its earlier name. Otherwise pass "
                 f"resume=False to begin a new run, or {ADD_FIELD}.",
             )
-        if loses_content(values):
-            pitfalls.continued_with_hidden_content(function_name(function))
 
     async def _load_lasting(
         self, replay: Replay, log: AgentLog, found: _Found, start: lease_pb2.RunStart | None
@@ -482,7 +486,7 @@ def _has_questions(lease: RunLease) -> bool:
 
 
 def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -> None:
-    """If the function of a run is a method, note its object's fields, or warn if they differ from the noted ones."""
+    """If the function of a run is a method, note its object's fields, or refuse them if the noted ones differ."""
     function = without_partial(function)
     owner = None if inspect.isfunction(function) else getattr(function, "__self__", function)
     fields = {} if isinstance(owner, type) else pitfalls.plain_fields(owner)
@@ -491,7 +495,13 @@ def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -
         if fields:
             notes.add(OBJECT, key, fields, cause)
     elif differing := pitfalls.differing(noted.value, fields):
-        pitfalls.object_differs(f"the run of {function_name(function)} that is continued", differing)
+        raise Conflict(
+            f"the unfinished run of {function_name(function)} belongs to an object that differs in "
+            f"{', '.join(differing)}, so this call would get that object's results",
+            reason=Reason.RUN_CONFLICT,
+            advice="Continue it with an object that has its first values, or pass resume=False to begin a new run. "
+            "To keep the runs of two objects apart, pass what distinguishes them as an argument.",
+        )
 
 
 async def _store_error(agent: Agent, run: str, error: BaseException) -> None:

@@ -313,11 +313,11 @@ def _plain(decorated: StepFunction) -> Callable[..., Any]:
     """Return the function without its step. It keeps the replacement of a test, and unwraps `GiveUp`."""
 
     def call(*args: object, **kwargs: object) -> object:
-        with _giving_up(), Unfreezing():
+        with CURRENT.as_it_is(), _giving_up(), Unfreezing():
             return decorated.body(*args, **kwargs)
 
     async def call_async(*args: object, **kwargs: object) -> object:
-        with _giving_up(), Unfreezing():
+        with CURRENT.as_it_is(), _giving_up(), Unfreezing():
             return await cast("Awaitable[object]", decorated.body(*args, **kwargs))
 
     return functools.wraps(decorated.function)(call_async if decorated.is_async else call)

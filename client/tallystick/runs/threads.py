@@ -1,4 +1,4 @@
-"""Keep threads within their run, and notice steps that are called in threads or processes that have left it."""
+"""Keep threads within their run."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import asyncio
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import TracebackType
@@ -20,8 +20,6 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.scope import CURRENT
 
-_REMEDY: Final = "Use `agent.executor()` as the pool, or `asyncio.to_thread` in async code"
-
 _BLOCKS_LOOP: Final = (
     "async code waits for a pool whose tasks call steps, which would block the event loop that they need. Await each "
     "task inside the block, with `await asyncio.wrap_future(pool.submit(...))`, or use `asyncio.to_thread`"
@@ -30,9 +28,6 @@ _LOOK_AGAIN_S: Final = 0.001
 
 HAS_LIMITED_STEPS: Final = threading.Event()
 """Set once the program has declared a limited step. Its runs then need `spare_threads.py` from their start."""
-
-_open_runs: Final[dict[object, frozenset[threading.Thread]]] = {}
-"""For each run that is open in this process, the threads that existed when it began."""
 
 
 class AwaitedThread:
@@ -239,17 +234,6 @@ def _would_block_steps(unfinished: set[PoolTask], awaited: PoolTask | None = Non
             return True
         time.sleep(_LOOK_AGAIN_S)
     return False
-
-
-@contextmanager
-def watching_threads() -> Iterator[None]:
-    """Count a run as open within the block."""
-    run = object()
-    _open_runs[run] = frozenset(threading.enumerate())
-    try:
-        yield
-    finally:
-        del _open_runs[run]
 
 
 def end_of(job: Future[object]) -> asyncio.Future[object]:

@@ -37,7 +37,7 @@ from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_function import StepFunction, check_not_generator, is_async
-from tallystick.runs.threads import RunExecutor, watching_threads
+from tallystick.runs.threads import RunExecutor
 from tallystick.workflows.decorator import Workflow, arrives_unchanged
 from tallystick.workflows.execution import UnderTest
 
@@ -318,7 +318,7 @@ class _Memory:
 @contextmanager
 def _executing(scope: Scope) -> Iterator[None]:
     try:
-        with watching_threads(), scope.entered():
+        with scope.entered():
             yield
     except GiveUp as given_up:
         raise given_up.error from given_up.error.__cause__

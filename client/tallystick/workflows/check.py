@@ -24,7 +24,6 @@ from tallystick.runs.identity import CHILD, LIMIT, ONCE
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.rest import UNSEEN_S
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.threads import watching_threads
 from tallystick.runs.tracebacks import described
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import suspended
@@ -77,7 +76,7 @@ class Checker:
                 if self.progress is not None:
                     self.progress(len(results), len(names))
 
-        with outside_runs(), watching_threads():
+        with outside_runs():
             tasks = [asyncio.create_task(work()) for _ in range(CHECKED_AT_ONCE)]
             try:
                 await asyncio.gather(*tasks)

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Generator, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from itertools import islice
 from typing import Final
 
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import note_own_count
-from tallystick.runs.pitfalls import reported_outside_run
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.execution import execution_of
 
 USAGE_NAMES: Final = 32
@@ -48,15 +45,15 @@ def emit(value: object) -> Emitted:
     step is cancelled. If up to three characters have already been stored, `{{redacted:secret}}` replaces the rest of
     the secret.
 
-    Outside a workflow, the call does nothing. That includes the threads of an ordinary pool, which get a warning as
-    with `usage`. Async code may await the call, which lets other tasks run.
+    In a plain run and in a step's `plain`, the call does nothing. Async code may await it, which lets other tasks run.
 
     Example:
         async for token in model.stream(messages):
             await tallystick.emit(token)
 
     Raises:
-        Invalid: The value is not JSON, is larger than 256 KiB, or is nested deeper than 100 levels.
+        Invalid: The value is not JSON, is larger than 256 KiB, or is nested deeper than 100 levels. With
+            `OUTSIDE_RUN`, the caller belongs to no run, as on a thread of an ordinary pool.
         QuotaExceeded: The output of the run has reached 32 MiB.
     """
     _add(workflow_pb2.OUTPUT_KIND_VALUE, value)
@@ -64,13 +61,12 @@ def emit(value: object) -> Emitted:
 
 
 def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None:
-    """Add figures, such as tokens or cost, to the current step. Outside a workflow it does nothing.
+    """Add figures, such as tokens or cost, to the current step. In a plain run or in `plain`, it does nothing.
 
     `RunInfo.usage` has the sums of a run and its children. What a failed attempt has reported counts too.
 
-    A thread that a step starts, as in an ordinary `ThreadPoolExecutor`, is outside the run, so no sum or budget counts
-    its figures. Use `tallystick.current_run().agent.executor()` as the pool. While a process executes a workflow, it
-    logs a warning the first time that a thread other than the main one calls `usage` outside a run.
+    A call outside a run raises `Invalid` (`OUTSIDE_RUN`), since no budget would count its figures. That includes the
+    threads of an ordinary pool, so use `tallystick.current_run().agent.executor()` as the pool.
 
     If a timeout, a cancel or a broken stream cuts off a model call, a framework's adapter counts the tokens that the
     stream has reported so far. Many streams report them only at their end, and a run with a budget then gets a warning.
@@ -143,8 +139,11 @@ def _add(kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
         scope = payer
     if scope is not None and (execution := execution_of(scope)) is not None:
         execution.control.emit(scope, kind, value)
-    elif scope is None and EXECUTING and threading.current_thread() is not threading.main_thread():
-        if kind == workflow_pb2.OUTPUT_KIND_USAGE:
-            reported_outside_run("usage", "no run or budget counts its figures")
-        else:
-            reported_outside_run("emit", "its value is dropped")
+    elif not CURRENT.is_decided:
+        raise Invalid(
+            f"tallystick.{'usage' if kind == workflow_pb2.OUTPUT_KIND_USAGE else 'emit'} is called outside a run, or "
+            "on a thread that its run doesn't know, so nothing would get its value",
+            reason=Reason.OUTSIDE_RUN,
+            advice="For threads, use `tallystick.current_run().agent.executor()` or `asyncio.to_thread`. In code that "
+            "also works without a run, check `tallystick.current_run()` first.",
+        )

@@ -319,13 +319,14 @@ class Report:
         kill()
 
 
-@pytest.mark.parametrize("second", ["ann", "bob"])
-def test_the_run_of_another_object_is_continued_with_a_warning(agent, run_warnings, second):
+def test_the_run_of_another_object_is_not_continued(agent):
     with pytest.raises(KeyboardInterrupt):
         agent.run(Report("ann").make)
     world.execution = 2
-    agent.run(Report(second).make)
-    assert ["differs in customer." in each for each in run_warnings()] == [True] * (second == "bob")
+    with pytest.raises(tallystick.Conflict, match=tallystick.Reason.RUN_CONFLICT):
+        agent.run(Report("bob").make)
+    agent.run(Report("ann").make)
+    assert len(world.effects) == 1
 
 
 def test_a_pause_is_granted_while_a_step_calls_steps_in_a_pool(agent, client):

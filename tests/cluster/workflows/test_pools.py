@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
-import threading
 from concurrent import futures
 from contextlib import nullcontext
 
@@ -13,7 +11,6 @@ import pytest
 
 import tallystick
 import tallystick.sync
-from tallystick.runs import pitfalls
 from tallystick.workflows import execution
 from tests.wait import WITHIN_S, until_sync
 
@@ -207,62 +204,37 @@ def stream():
 @tallystick.step
 def report_on_thread(how, name):
     report = {"usage": spend, "emit": stream}[name]
-    if how == "thread":
-        thread = threading.Thread(target=report)
-        thread.start()
-        thread.join()
-        return
     with tallystick.current_run().agent.executor() if how == "own pool" else futures.ThreadPoolExecutor() as pool:
-        for _ in range(2):
+        error = (
             pool.submit(contextvars.copy_context().run, report) if how == "context" else pool.submit(report)
+        ).exception()
+    return error and str(error.reason)
 
 
 @tallystick.workflow
 def reporting(agent, how, name):
-    report_on_thread(how, name)
+    return report_on_thread(how, name)
 
 
 @pytest.mark.parametrize("name", ["usage", "emit"])
-@pytest.mark.parametrize("how", ["plain pool", "thread", "own pool", "context"])
-def test_a_report_on_a_thread_counts_or_gets_a_warning(client, agent, caplog, how, name):
+@pytest.mark.parametrize("how", ["plain pool", "own pool", "context"])
+def test_a_report_on_a_thread_counts_or_is_refused(client, agent, how, name):
     with client.worker(reporting):
         run = agent.start(reporting, how, name)
-        run.result(timeout_s=WITHIN_S)
+        reason = run.result(timeout_s=WITHIN_S)
     count = run.info().usage.get("dollars", 0) + sum(event.kind == "value" for event in run.output())
-    warnings = caplog.text.count(f"tallystick.{name} is called")
-    assert (count, warnings) == ((2, 0) if how in ("own pool", "context") else (0, 1))
+    assert (count, reason) == ((0, tallystick.Reason.OUTSIDE_RUN) if how == "plain pool" else (1, None))
 
 
-def test_a_handler_that_emits_the_log_gets_the_warning_once(client, agent, caplog, monkeypatch):
-    handler = logging.Handler()
-    monkeypatch.setattr(handler, "emit", lambda _: stream())
-    monkeypatch.setattr(pitfalls.logger, "handlers", [handler])
-    agent.run(reporting, "plain pool", "emit")
-    assert caplog.text.count("tallystick.emit is called") == 1
+@pytest.mark.parametrize("report", [spend, stream])
+def test_a_report_does_nothing_in_a_plain_run_or_a_plain_function(agent, report):
+    def plain_run(_agent):
+        report()
 
-
-def test_a_report_outside_workflows_gets_no_warning(client, agent, caplog):
-    @tallystick.step
-    def linger():
-        effects.append("begun")
-        until_sync(lambda: "spent" in effects)
-
-    @tallystick.workflow
-    def lingering(agent):
-        linger()
-
-    def plain_run(agent):
-        report_on_thread("plain pool", "usage")
-
-    with client.worker(lingering):
-        run = agent.start(lingering)
-        until_sync(lambda: effects)
-        spend()
-        effects.append("spent")
-        run.result(timeout_s=WITHIN_S)
-        report_on_thread.plain("thread", "usage")
-        agent.run(plain_run)
-    assert "tallystick.usage" not in caplog.text
+    agent.run(plain_run)
+    tallystick.step(report).plain()
+    with pytest.raises(tallystick.Invalid, match=tallystick.Reason.OUTSIDE_RUN):
+        report()
 
 
 @tallystick.step(attempts=1)

@@ -147,15 +147,12 @@ async def fails():
 
 @pytest.mark.parametrize("how", ["subclass", "secret", "excluded", "bare secret"])
 @simulated()
-async def test_a_plain_run_logs_that_hidden_content_has_not_identified_it(cluster, client, how, caplog):
+async def test_a_plain_run_refuses_hidden_content_that_cannot_identify_it(cluster, client, how):
     async def looks_up(agent, payout):
         await balance(payout)
-        await fails()
 
-    for iban, is_continued in (("DE1", False), ("DE2", True)):
-        with pytest.raises(LookupError):
-            await client.agent("a").run(looks_up, HIDING[how](iban))
-        assert ("which don't identify a run" in caplog.text) == is_continued
+    with pytest.raises(tallystick.Invalid, match=tallystick.Reason.AMBIGUOUS_CALL):
+        await client.agent("a").run(looks_up, HIDING[how]("DE1"))
 
 
 @tallystick.workflow
