@@ -17,7 +17,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.outline import OUTLINED_VALUES, is_record
 from tallystick.errors import Invalid
-from tallystick.runs.pitfalls import attribute_names
+from tallystick.runs.implicit_inputs import attribute_names
 
 _OBJECT_DEPTH: Final = 4
 

@@ -32,8 +32,8 @@ from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Undecided
 from tallystick.runs.call import Call
 from tallystick.runs.identity import EDIT_CONTEXT, READ_CONTEXT
+from tallystick.runs.implicit_inputs import differing
 from tallystick.runs.notes import EDIT, Note, Notes
-from tallystick.runs.pitfalls import differing
 from tallystick.runs.refusals import refuse
 from tallystick.runs.retry import is_ordinary, mark_ordinary
 from tallystick.runs.run import on_loop

@@ -22,7 +22,6 @@ from tallystick._util.caller_thread import Submit
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Denied, Invalid, Reason, TallystickError, Unavailable, Undecided
 from tallystick.leases.write_epoch import NO_LEASE, PauseGate
-from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.current import RUN_GUARD
@@ -46,6 +45,7 @@ from tallystick.runs.identity import (
     twin_modules,
     without_partial,
 )
+from tallystick.runs.implicit_inputs import differing, plain_fields
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.lanes import LANE, InLane, Lane, own_lane, watch_continued_runs
 from tallystick.runs.lasting import lasting_calls, origin_at
@@ -489,15 +489,15 @@ def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -
     """If the function of a run is a method, note its object's fields, or refuse them if the noted ones differ."""
     function = without_partial(function)
     owner = None if inspect.isfunction(function) else getattr(function, "__self__", function)
-    fields = {} if isinstance(owner, type) else pitfalls.plain_fields(owner)
+    fields = {} if isinstance(owner, type) else plain_fields(owner)
     key = digest_of(OBJECT)
     if (noted := notes.get(OBJECT, key)) is None:
         if fields:
             notes.add(OBJECT, key, fields, cause)
-    elif differing := pitfalls.differing(noted.value, fields):
+    elif changed := differing(noted.value, fields):
         raise Conflict(
             f"the unfinished run of {function_name(function)} belongs to an object that differs in "
-            f"{', '.join(differing)}, so this call would get that object's results",
+            f"{', '.join(changed)}, so this call would get that object's results",
             reason=Reason.RUN_CONFLICT,
             advice="Continue it with an object that has its first values, or pass resume=False to begin a new run. "
             "To keep the runs of two objects apart, pass what distinguishes them as an argument.",

@@ -21,11 +21,11 @@ from tallystick._model.json import JSON
 from tallystick._model.shaped import Shape, Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
-from tallystick.runs import pitfalls
 from tallystick.runs.common_types import types_in, with_types
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
 from tallystick.runs.identity import STEP_LABELS, check_label, function_name, once_name, stored_label
+from tallystick.runs.implicit_inputs import plain_fields
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.losses import Allowed, first_loss
 from tallystick.runs.own_objects import is_of_library
@@ -397,7 +397,7 @@ class StepCall:
         owner = self.owner
         if owner is None or (not self.step.owner_parameter and is_of_library(owner, "")):
             return {}
-        return {name: each for name, each in pitfalls.plain_fields(owner).items() if not name.startswith("_")}
+        return {name: each for name, each in plain_fields(owner).items() if not name.startswith("_")}
 
     def _result(self, result: object) -> JSON:
         try:

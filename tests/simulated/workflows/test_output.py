@@ -146,11 +146,15 @@ async def test_what_is_emitted_again_after_a_suspension_counts_once(cluster, cli
         await client.agent("a").run(reporting, 4)
 
 
-async def test_outside_a_workflow_nothing_happens():
-    await tallystick.emit("nobody reads this")
-    tallystick.usage(tokens=1)
-    with pytest.raises(Invalid, match="finite number"):
-        tallystick.usage(tokens="many")
+async def test_in_a_plain_function_nothing_happens():
+    @tallystick.step
+    async def report():
+        await tallystick.emit("nobody reads this")
+        tallystick.usage(tokens=1)
+        with pytest.raises(Invalid, match="finite number"):
+            tallystick.usage(tokens="many")
+
+    await report.plain()
 
 
 @tallystick.step

@@ -131,7 +131,11 @@ def record_end(scope: Scope, error: BaseException) -> None:
     """Record that an error has ended the code of a scope, so that the calls which it has left store no failures."""
     scope.failures.has_ended = True
     if cleanup := scope.failures.cleanup_while_waiting(error):
-        pitfalls.cleaned_up_while_waiting(cleanup)
+        pitfalls.warn_once(
+            f"{cleanup} ran in a `finally` or `except` block after a wait for an answer had timed out. If the run is "
+            "continued or retried and then gets the answer, that has already happened. Ask before the `try`, or wait for "
+            "the answer without timeout_s"
+        )
 
 
 def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
