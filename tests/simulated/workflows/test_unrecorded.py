@@ -7,12 +7,15 @@ import asyncio
 import pytest
 
 import tallystick
+import tallystick.testing
 from tallystick import Reason, ops
 from tallystick.integrations._loops.loop import Loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
 from tallystick.runs.unrecorded import REQUESTS
 from tallystick.v1 import access_pb2, branch_pb2, context_pb2, erasure_pb2, retention_pb2, state_pb2, team_pb2
 from tests.simulated.workflows.harness import simulated
+from tests.simulated.workflows.held_runs import deploy
+from tests.simulated.workflows.test_refusals import begun_by_earlier_release, refused_by
 
 ADD = ops.increment("/sum", 10)
 
@@ -186,6 +189,28 @@ async def test_a_named_step_outside_a_run_refuses_a_decorated_one_before_it_begi
         await client.agent("ann").step("pay", keyed)
     assert raised.value.reason is Reason.OUTSIDE_RUN
     assert await client.agent("ann").step("pay", keyed.plain) is True
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["append", "transaction", "edit"])
+@simulated(contexts=True)
+async def test_a_run_of_an_earlier_release_is_held_instead(cluster, client, monkeypatch, what):
+    run = await begun_by_earlier_release(client, monkeypatch)
+    (info,) = await deploy(client, refused_by(lambda: WRITES[what](client)), run)
+    assert (info.divergence.code, await client.agent("ledger").get_state()) == ("refused", {})
+
+
+@tallystick.workflow
+def writes_and_blocks(agent):
+    with pytest.raises(tallystick.Invalid, match=Reason.NOT_RECORDED):
+        agent.client.agent("ledger").append(ADD)
+    with agent.client.context("plan") as plan, pytest.raises(tallystick.Invalid, match=Reason.NOT_RECORDED):
+        plan.counter("sum").add(10)
+
+
+@pytest.mark.slow
+def test_the_blocking_client_follows_the_rule():
+    tallystick.testing.run(writes_and_blocks)
 
 
 def test_each_refused_request_exists():

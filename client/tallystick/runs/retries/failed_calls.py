@@ -133,8 +133,8 @@ def record_end(scope: Scope, error: BaseException) -> None:
     if cleanup := scope.failures.cleanup_while_waiting(error):
         pitfalls.warn_once(
             f"{cleanup} ran in a `finally` or `except` block after a wait for an answer had timed out. If the run is "
-            "continued or retried and then gets the answer, that has already happened. Ask before the `try`, or wait for "
-            "the answer without timeout_s"
+            "continued or retried and then gets the answer, that has already happened. Ask before the `try`, or wait "
+            "for the answer without timeout_s"
         )
 
 
