@@ -2,7 +2,7 @@
 
 Such a write gets an idempotency key that follows from the step, the write and its count, so it needs no further commit.
 A retry can come after the nodes have forgotten that key, so a failed attempt also notes its writes to the run's agent.
-Other agents are left to the key, since the step may delete such an agent and write it anew.
+Other agents are left to the key, since the step may delete such an agent and write it again.
 """
 
 from __future__ import annotations
