@@ -98,10 +98,6 @@ from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.delays import STORED_PAUSE_S
 from tallystick.workflows.execution import Execution, execution_of
 
-_NO_AS_TEXT: Final = (
-    "an interrupt has got a no as a text, which `if interrupt(...)` takes for a yes. That is fine if its node compares "
-    "the text. Otherwise, check what the node has done. With a response_schema, an interrupt refuses such answers"
-)
 _CHANGED_INTERRUPT: Final = Divergence(
     "changed_interrupt",
     "A task raises another interrupt than before, so it could ignore an answer that wasn't yes. Deploy the earlier "
@@ -417,9 +413,6 @@ class _Turn:
         self._answered.add(asked["key"], asked["task"], inside, step, is_old=is_old)
 
     def _note_answer(self, asked: _Asked, answer: object) -> None:
-        is_untyped = asked["schema"].keys() <= {YES_AND_NO}
-        if is_untyped and isinstance(answer, str) and answer.strip().lower() in ("no", "false"):
-            self._scope.run.replay.notes.warn(_NO_AS_TEXT)
         if answer is False or (_is_approval(asked) and not _is_yes(asked, answer)):
             self._declined.add(asked["key"].partition(":")[0])
 
