@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tallystick._rpc.calls import Calls
+from tallystick.errors import TallystickError
 
 logger = logging.getLogger(__name__)
 
@@ -18,6 +19,7 @@ class Writer:
     """A run of a workflow. `token` is "" once it has ended or was suspended, for the tasks that it leaves behind.
 
     Attributes:
+        refusal: returns what the run's code gets for a refusal, as in `runs/refusals.py`.
         unchecked: what it has done that no node can refuse for it, each with whether a warning has said so.
     """
 
@@ -25,6 +27,7 @@ class Writer:
     namespace: str
     token: str
     has_lost_lease: Callable[[], bool]
+    refusal: Callable[[TallystickError], BaseException]
     unchecked: dict[str, bool] = field(default_factory=dict)
 
     def warn_of_unchecked(self) -> None:

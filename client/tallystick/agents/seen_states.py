@@ -1,4 +1,4 @@
-"""Remembers the states that one `Agent` object has given to its callers, so that `save` can tell what they changed."""
+"""Remembers the states that one `Agent` object has given to its callers, so that `save` can find their changes."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ class WorkflowAgent(Agent):
                 if execution.retries and is_at_end:
                     await execution.overwrites.replays_read(seq, self._other(self.name))
         elif is_at_end:
-            execution.overwrites.reads_anew()
+            execution.overwrites.reads_newest()
         if is_whole:  # The read itself was made outside the run, or by its seq.
             self._seen.note(encode(snapshot.state), snapshot.state)
         return snapshot

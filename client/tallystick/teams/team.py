@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -16,7 +17,7 @@ from tallystick._model import convert
 from tallystick._model.conversion import encode_object
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
-from tallystick._model.json import ObjectLike, check_text, decode
+from tallystick._model.json import PAYLOAD, ObjectLike, check_text
 from tallystick._model.log import (
     MAIN,
     Consistency,
@@ -29,20 +30,20 @@ from tallystick._model.log import (
 )
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
+from tallystick._rpc.for_run import WRITER
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Invalid, NotFound, Reason, Refused
 from tallystick.history.branches import fork_team
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, KeyedWrite, pin_in, pinned_key
-from tallystick.runs.large_results import find_payloads
-from tallystick.runs.refusals import refusal
-from tallystick.runs.scope import CURRENT
 from tallystick.schemas.compatible_versions import StateSchemas
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.teams.deletion import delete_team
 from tallystick.teams.transaction import TeamTransaction
 from tallystick.teams.values import PartAppended, TeamCheckpoint, TeamState, Transacted, team_checkpoint, team_state
 from tallystick.v1 import branch_pb2, common_pb2, state_pb2, team_pb2
+
+_REFERENCE: Final = re.compile(rb'[{,]"' + re.escape(PAYLOAD).encode() + rb'":"')
 
 _PAGE: Final = 100
 
@@ -92,9 +93,9 @@ class Team:
         agents = tuple(agents)
         check_text(checkpoint=name, agents=" ".join(agents), contexts=" ".join(contexts or ()))
         text = encode_object(metadata if metadata is not None else {})
-        if any(find_payloads(decode(text))):
+        if _REFERENCE.search(text):
             error = Invalid("a team checkpoint's metadata can't keep a payload", reason=Reason.PAYLOAD_NOT_KEPT)
-            raise refusal(scope, error) if (scope := CURRENT.get()) else error
+            raise writer.refusal(error) if (writer := WRITER.get()) else error
         request = team_pb2.TakeTeamCheckpointRequest(
             namespace=self._namespace,
             name=name,

@@ -35,7 +35,7 @@ from tallystick.runs.notes import DIVERGED
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import Question
-from tallystick.runs.refusals import refuse
+from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import record_end
 from tallystick.runs.retry import GiveUp
@@ -144,7 +144,13 @@ class Execution:
         self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False
         self._was_stopped = self._has_given_up = False
-        self._writer = Writer(self.store.calls, self.store.namespace, stored.token, lambda: lease.is_lost)
+        self._writer = Writer(
+            self.store.calls,
+            self.store.namespace,
+            stored.token,
+            lambda: lease.is_lost,
+            lambda error: refusal(CURRENT.get() or self._scope, error),
+        )
         self._calls: ClientCalls = self.store.calls
         self._agent_log = log
         self._people = self.store.questions

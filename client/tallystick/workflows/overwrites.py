@@ -62,7 +62,7 @@ class Overwrites:
         self._read_seq = seq
         self._head_seq = self._head_seq or (await agent.state_digest()).seq
 
-    def reads_anew(self) -> None:
+    def reads_newest(self) -> None:
         """Record that the code has got the newest state."""
         self._read_seq = None
 

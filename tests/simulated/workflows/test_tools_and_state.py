@@ -42,7 +42,7 @@ async def shop(agent, how, *, at_once):
         try:
             await globals()[how](agent, item)
         except tallystick.Conflict as error:
-            return error.reason
+            return error.reason.value
         return None
 
     def call(item):

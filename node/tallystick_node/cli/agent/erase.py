@@ -19,7 +19,7 @@ from tallystick_node.cli.units import read_duration
 NOT_REACHED: Final = (
     "backups and exports from before the erasure was complete",
     "copies of the agent, and payloads that other agents refer to",
-    "results that a parent received, and what was written outside workflows, in another namespace or under a lease",
+    "results that a parent received, and writes outside workflows, to other namespaces or under other leases",
     "shared contexts",
     "outboxes and other files of clients",
     "data folders of removed nodes",
