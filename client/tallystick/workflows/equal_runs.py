@@ -42,6 +42,7 @@ class Caller:
         self.mark: Final = _OF_CALL + digest_of(request.id)[:8]
         self._found, self._seen = workflow_pb2.RunResponse(), workflow_pb2.RunInfo()
         self._renewals: int | None = None
+        self._pause_s = _LOOK_AGAIN_S
 
     async def start(self, arguments: Arguments) -> workflow_pb2.RunResponse:
         """Begin a run, find the open one, or retry the failed one.
@@ -79,10 +80,11 @@ class Caller:
                 await self._refuse_open()
             now = await self._look_again()
 
-    async def wait_for_lease(self) -> None:
-        """Wait until the lease of an earlier caller has ended, or raise `Conflict` if that caller renews it."""
+    async def watch_lease(self) -> None:
+        """Raise `Conflict` if an earlier caller renews its lease. Otherwise wait until this is cancelled."""
         while self._has_joined and self._has_first_lease(self._seen):
             await self._look_again()
+        return await asyncio.Future[None]()
 
     async def check(self, run: workflow_pb2.RunInfo) -> None:
         """Raise `Conflict` if the run has turned out to be that of another call."""
@@ -107,7 +109,8 @@ class Caller:
         return is_running and run.epoch == self._found.run.epoch and self._is_with_other_call(run)
 
     async def _look_again(self) -> workflow_pb2.RunResponse:
-        await asyncio.sleep(_LOOK_AGAIN_S)
+        await asyncio.sleep(self._pause_s)
+        self._pause_s *= 1.1  # A lease may last for hours.
         now = await self._store.get(self._found.run.agent, self._found.run.id, is_brief=True)
         await self.check(now.run)
         if self._renewals is not None and now.renewals > self._renewals and self._has_first_lease(now.run):

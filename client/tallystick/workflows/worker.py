@@ -172,7 +172,8 @@ class Worker:
         self._last_run, self._work.run = handle.id, number
         self._work.holder += handle.caller.mark
         async with self:
-            tasks = [asyncio.create_task(each) for each in (handle.json_result(), self.wait())]
+            ends = handle.json_result(), self.wait(), handle.caller.watch_lease()
+            tasks = [asyncio.create_task(each) for each in ends]
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             except asyncio.CancelledError:
@@ -384,7 +385,6 @@ class _RunHere(RunHandle[JSON]):
 
     async def _ended(self) -> workflow_pb2.RunInfo:
         request = workflow_pb2.FollowRunRequest(agent=self._store.ref(self._agent), id=self._id)
-        await self.caller.wait_for_lease()
         async with aclosing(self._follow(request)) as responses:
             while True:
                 await self.caller.check((response := await anext(responses)).run)
