@@ -7,10 +7,11 @@ caller is gone, or it has failed and nothing has happened since. At most one cal
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final, NoReturn
 
 from tallystick._model.digests import digest_of
-from tallystick.errors import Conflict, Reason
+from tallystick.errors import Conflict, Reason, Unavailable
 from tallystick.runs.refusals import refuse
 from tallystick.runs.retries.failures import call_after
 from tallystick.runs.scope import Scope
@@ -83,7 +84,8 @@ class Caller:
     async def watch_lease(self) -> None:
         """Raise `Conflict` if an earlier caller renews its lease. Otherwise wait until this is cancelled."""
         while self._has_joined and self._has_first_lease(self._seen):
-            await self._look_again()
+            with suppress(Unavailable):  # The run outlasts an outage, so its caller does too.
+                await self._look_again()
         return await asyncio.Future[None]()
 
     async def check(self, run: workflow_pb2.RunInfo) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -154,6 +155,18 @@ async def plans_twice(agent):
 @simulated()
 async def test_a_second_call_in_a_workflow_retries_no_saga(cluster, client):
     await client.agent("a").run(plans_twice)
+
+
+@simulated()
+async def test_a_plain_run_is_not_continued_for_another_class(cluster, client):
+    async def handle(_agent, _entry):
+        await note("begun")
+        await look_up_car()
+
+    charge, refund = (make_dataclass(name, ["order"])(7) for name in ("Charge", "Refund"))
+    with pytest.raises(ConnectionError):
+        await client.agent("a").run(handle, charge)
+    assert await outcome(client.agent("a").run(handle, refund)) is Reason.RUN_CONFLICT
 
 
 LATER = datetime(2100, 1, 1, tzinfo=UTC)
