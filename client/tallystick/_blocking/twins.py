@@ -49,7 +49,7 @@ from tallystick._model.overview import Activity, Overview
 from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subject
 from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
-from tallystick.access import Access, AccessRules
+from tallystick.access import Access, AccessRules, Caller
 from tallystick.agents.agent import DEFAULT_TAIL, Agent
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.timeline import Timeline
@@ -85,7 +85,6 @@ from tallystick.teams.transaction import AgentLike, TeamTransaction, Transaction
 from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
 from tallystick.workflows.check import CHECK_LIMIT_S
 from tallystick.workflows.decorator import Startable, Workflow
-from tallystick.workflows.equal_runs import Caller
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.run_claims import RunClaim
 from tallystick.workflows.store import Duration, IfBusy

@@ -28,14 +28,14 @@ _LOOK_AGAIN_S: Final = 0.2
 _OF_CALL: Final = "+"
 
 
-class Caller:
+class CallerOfRun:
     """One call of `Agent.run`.
 
     Args:
         scope: that of the calling run, if there is one.
 
     Attributes:
-        mark: ends the name under which this call holds leases, so that other calls can tell it from a worker.
+        mark: ends the name under which this call holds leases, so that it can't be mistaken for a worker.
     """
 
     def __init__(self, store: WorkflowStore, request: workflow_pb2.StartRunRequest, scope: Scope | None) -> None:

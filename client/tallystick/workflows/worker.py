@@ -27,7 +27,7 @@ from tallystick.runs.scope import CURRENT, INLINE_CALL, Scope, outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
-from tallystick.workflows.equal_runs import Caller
+from tallystick.workflows.equal_runs import CallerOfRun
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
 from tallystick.workflows.handle import RunHandle, typed_result
 from tallystick.workflows.hold_question import held_error
@@ -374,7 +374,7 @@ class Worker:
 class _RunHere(RunHandle[JSON]):
     """A run in `Agent.run`. If its code has only looked for an answer, the caller doesn't wait for that either."""
 
-    def __init__(self, store: WorkflowStore, log: AgentLog, run_id: str, caller: Caller) -> None:
+    def __init__(self, store: WorkflowStore, log: AgentLog, run_id: str, caller: CallerOfRun) -> None:
         super().__init__(store, log.agent.name, run_id)
         self._steps, self._polled = log.agent.steps, ""
         self.caller: Final = caller
@@ -443,7 +443,7 @@ async def run_here(
         if execution is not None and request.HasField("parent"):
             request.inherits_cancel = not execution.cancellation.is_delivered
         given = await arguments_to_continue(store, workflow, agent, arguments) if request.continues else arguments
-        caller = Caller(store, request, scope)
+        caller = CallerOfRun(store, request, scope)
         answer = await caller.start(given)
         started = answer.run
         if request.continues and answer.replayed:  # Another caller may have come at the same moment.
