@@ -3,6 +3,7 @@
 `types_in` describes where a value has them, as a tree of dicts that is stored in its shape (`shapes.py`):
 
     type      the name of the type
+    export    the name of one of Tallystick's own dataclasses or enums, such as what a write returns
     items     the trees of a container's items, in the order of `parts_of`
     keys      the trees of a dict's keys, in the same order. One with `json` is stored as its JSON text.
     fields    the trees of an object's fields, by name
@@ -12,11 +13,13 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any, Final
 from uuid import UUID
@@ -65,6 +68,8 @@ def types_in(value: Any, *, enters_objects: bool, depth: int = 0) -> Shape:
         zone = value.tzinfo.key if kind is datetime and isinstance(value.tzinfo, ZoneInfo) else None
         return {"type": kind.__name__} | ({"zone": zone} if zone else {})
     is_object = stored_fields(kind) is not None
+    if (is_object or isinstance(value, Enum)) and kind.__module__.startswith("tallystick."):
+        return {"export": kind.__name__}
     if is_object and not enters_objects:
         return {}
     parts = {at: types_in(it, enters_objects=enters_objects, depth=depth + 1) for at, it in parts_of(value).items()}
@@ -94,6 +99,8 @@ def with_types(value: Any, tree: Shape) -> Any:
         if name in _FROM_TEXT and type(value) is str:
             made: Any = _FROM_TEXT[name](value)
             return in_zone(made, tree["zone"]) if "zone" in tree else made
+        if "export" in tree:
+            return _exported(tree["export"], value)
         if "fields" in tree and stored_fields(type(value)) is not None:
             for field, part in parts_of(value).items():
                 if field in tree["fields"]:
@@ -101,6 +108,14 @@ def with_types(value: Any, tree: Shape) -> Any:
         elif tree and "fields" not in tree and name not in _FROM_TEXT:
             return _container(value, tree, _CONTAINERS.get(name))
     return value
+
+
+def _exported(name: str, value: Any) -> object:
+    from tallystick.runs.json_conversion import from_json  # It imports this module.
+
+    kind = getattr(sys.modules["tallystick"], name, None)
+    is_data = isinstance(kind, type) and (issubclass(kind, Enum) or stored_fields(kind) is not None)
+    return from_json(kind, value) if is_data and type(value) in (dict, str, int) else value
 
 
 def _container(value: Any, tree: Shape, kind: Any) -> object:

@@ -67,7 +67,9 @@ class Allowed(NamedTuple):
     def other_type(self, given: object, restored: object) -> bool:
         """Return whether a part may come back with another type."""
         if type(given) in _JSON:
-            return self.in_library or (self.converts and type(restored).__qualname__ not in self.rivals)
+            # Text in place of a number is what JSON makes of a key, and nothing that an annotation has asked for.
+            is_asked = self.converts and type(restored) is not str and type(restored).__qualname__ not in self.rivals
+            return self.in_library or is_asked
         if type(given).__qualname__ == type(restored).__qualname__ and stored_fields(type(given)):
             own, other = to_json(given), to_json(restored)  # A notebook or a reload has defined the class again.
             return isinstance(own, dict) and isinstance(other, dict) and other | own == other

@@ -98,8 +98,10 @@ def step(
         def send(ticket, answer, *, effect_key):
             return send_answer(ticket, answer, key=effect_key)
 
-    Arguments and results must be JSON, or values that Pydantic converts to JSON. A result can have up to 64 MiB, and is
-    returned with the type of the function's annotation.
+    Arguments and results must be JSON, or values that Pydantic converts to JSON. A result can have up to 64 MiB. It
+    comes back equal, for which a class needs an annotation, or raises `Invalid` (`VALUE_LOST`) once it is stored. A
+    step fails with `CHANGE_LOST` if it changes an argument or a public attribute of its object. Equal calls of a method
+    on two objects that differ raise `AMBIGUOUS_CALL`.
 
     Tallystick fills in two parameters if the function has them. `effect_key` gets an idempotency key that is the same
     for all attempts: pass it to the service that you call, so that the service recognizes a repeated request. `state`
@@ -121,11 +123,10 @@ def step(
             returns whether ticket 7 has been answered. If the function has no `effect_key`, it is called only once, and
             after an interrupted or failed call a person is asked whether the effect has happened. After a yes, the step
             returns None, since its result is unknown. Values are compared as JSON, so `Decimal("1.0")` differs from
-            `Decimal("1.00")`, a time differs from the same time in another zone, and a model's secrets, private
-            attributes and fields with `exclude=True` don't count. A model whose fields you change makes new calls for
-            old values, so prefer plain ids. A `SecretStr` is refused, and so are two classes of the annotation that
-            have the same JSON. If the step has happened with other arguments, a later call gets that result, and its
-            run gets a warning. Ask `done` first if you expect that.
+            `Decimal("1.00")`, and a time differs from the same time in another zone. A model whose fields you change
+            makes new calls for old values, so prefer plain ids. A value with a secret, a private attribute or an
+            excluded field is refused, and so are two classes that have the same JSON. If the step has happened with
+            other arguments, a later call raises `Invalid` (`AMBIGUOUS_CALL`). Ask `done` first if you expect that.
         identified_by: The parameters that identify a call within a run; by default, all of them do. The others may
             change between replays, as a prompt does with a deploy, and need not be JSON. With `()`, calls are known
             only as the first, second and third, so they must not overlap. If a call with an `effect_key` is unfinished

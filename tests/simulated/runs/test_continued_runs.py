@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 
 import pytest
 
@@ -688,7 +688,7 @@ def test_the_failure_of_a_child_is_remembered(world, gives_up):
 
 def test_a_child_whose_result_would_change_in_the_store_is_refused(world):
     async def child(agent):
-        return (1, 2)
+        return make_dataclass("Pair", ["one", "other"])(1, 2)
 
     async def parent(agent):
         world.effects.append(await world.client.agent("child").run(child))

@@ -139,7 +139,7 @@ def test_a_new_run_does_again_all_but_what_happens_once() -> None:
             draft = await steps.draft("a")
             if broken:
                 raise ValueError(draft)
-            return await steps.send(7, f"{draft}{len(world.happened)}")
+            return await steps.send(7, f"{draft}1")
 
         broken = False
         agent = client.agent("a")

@@ -49,6 +49,20 @@ async def test_common_types_need_no_annotation_anywhere(cluster, client):
         assert await run.result() == [COMMON, COMMON]
 
 
+@tallystick.step
+async def write_note():
+    happened.append(await tallystick.current_run().agent.client.agent("b").update({"note": 1}))
+    return happened[0]
+
+
+@simulated()
+async def test_neither_does_what_a_write_returns(cluster, client):
+    async def writes(agent):
+        return await write_note()
+
+    assert await client.agent("a").run(writes) == happened[0]
+
+
 def quoting(annotation):
     async def quote():
         happened.append("asked")
@@ -187,22 +201,3 @@ async def test_one_object_equal_objects_and_other_arguments_are_no_mistake(clust
 
     await client.agent("a").run(serves)
     assert happened == ["ann", "ann", "bob", "eve"]
-
-
-@tallystick.step(name="refund-amount", once_per="order")
-async def refund(order, cents, *, effect_key):
-    happened.append(cents)
-
-
-@tallystick.workflow
-async def refunds_order(agent, cents):
-    await refund(7, cents)
-
-
-@simulated()
-async def test_a_call_with_other_arguments_is_not_skipped_for_one_that_has_happened(cluster, client):
-    for _ in range(2):
-        await client.agent("a").run(refunds_order, 500)
-    with refused(Reason.AMBIGUOUS_CALL):
-        await client.agent("a").run(refunds_order, 900)
-    assert happened == [500]

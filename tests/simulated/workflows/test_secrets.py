@@ -113,7 +113,7 @@ async def test_a_secret_that_is_passed_on_purpose_arrives(cluster, client):
         for sender, value, arriving in [
             (back, key, REFERENCE),
             (back, f"Bearer {key.reveal()}", f"Bearer {KEY}"),
-            (client, (key, REFERENCE), [KEY, REFERENCE]),
+            (client, (key, REFERENCE), (KEY, REFERENCE)),
         ]:
             happened.clear()
             await sender.agent("a").send(value)

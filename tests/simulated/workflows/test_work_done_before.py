@@ -1,4 +1,4 @@
-"""A run says so if it skips an effect that had other arguments."""
+"""A run doesn't skip an effect for one that had other arguments."""
 
 import pytest
 
@@ -26,33 +26,29 @@ async def refunds(agent, amount, has_key=True, asks=False):
     await agent.sleep(3600)
 
 
-async def warnings_of(agent, workflow, *arguments, **keywords):
-    run = await agent.start(workflow, *arguments, **keywords)
-    await run.result(timeout_s=20_000)
-    return (await run.info()).warnings
+def is_refused():
+    return pytest.raises(tallystick.Invalid, check=lambda error: error.reason is tallystick.Reason.AMBIGUOUS_CALL)
 
 
 @pytest.mark.parametrize("has_key", [True, False])
 @simulated()
-async def test_a_later_run_warns_if_its_other_amount_is_skipped(cluster, client, has_key):
+async def test_a_later_run_with_another_amount_is_refused(cluster, client, has_key):
     agent = client.agent("a")
-    async with client.worker(refunds):
-        assert not await warnings_of(agent, refunds, 10, has_key)
-        assert not await warnings_of(agent, refunds, 10, has_key)
-        assert not await warnings_of(agent, refunds, 25, has_key, asks=True)
-        [warning] = await warnings_of(agent, refunds, 25, has_key)
-    assert "was skipped" in warning
+    for amount, asks in ((10, False), (10, False), (25, True)):
+        await agent.run(refunds, amount, has_key, asks)
+    with is_refused():
+        await agent.run(refunds, 25, has_key)
     assert happened == [(7, 10)]
 
 
 @simulated()
-async def test_a_plain_run_logs_that(cluster, client, run_warnings):
+async def test_so_is_a_plain_run(cluster, client):
     async def refund(_agent, amount):
         await refund_with_key(7, amount)
 
-    for amount in (10, 25):
-        await client.agent("a").run(refund, amount)
-    assert ["was skipped" in each for each in run_warnings()] == [True]
+    await client.agent("a").run(refund, 10)
+    with is_refused():
+        await client.agent("a").run(refund, 25)
 
 
 @simulated()
@@ -78,10 +74,9 @@ async def handles_requests(agent, amounts):
         await agent.sleep(3600)
 
 
-@pytest.mark.parametrize(("amounts", "count"), [([10, 25], 1), ([10, 10], 0)])
 @simulated()
-async def test_a_later_step_of_the_same_run_warns_too(cluster, client, amounts, count):
-    async with client.worker(handles_requests):
-        warnings = await warnings_of(client.agent("a"), handles_requests, amounts)
-    assert ["was skipped" in each for each in warnings] == [True] * count
-    assert happened == [(7, 10)]
+async def test_so_is_a_later_step_of_the_same_run(cluster, client):
+    await client.agent("a").run(handles_requests, [10, 10])
+    with is_refused():
+        await client.agent("b").run(handles_requests, [10, 25])
+    assert happened == [(7, 10)] * 2

@@ -132,6 +132,8 @@ def test_types_of_the_standard_library_come_back(annotation: object, value: obje
 PRICE = decimal.Decimal("19.90")
 COMMON = [
     PRICE,
+    {7: 3},
+    [Reason.DENIED],
     UUID(int=7),
     Path("/a/b.txt"),
     [AT, AT.replace(tzinfo=None, microsecond=500), AT.astimezone(ZoneInfo("Europe/Berlin")), AT.date(), time(3, 4)],
@@ -179,6 +181,7 @@ class Hiding(BaseModel):
         (Listed, {"is_refunded": True, "id": 7}),
         (Quote, {"other": 1}),
         (str, UUID(int=7)),
+        (dict[str, int], {7: 3}),
         (date | str, "2027-01-01"),
         (dict[str, list[date | str]], {"due": ["soon", "2027-01-01"]}),
         (dict[str, int], Counter("a")),
