@@ -6,7 +6,7 @@ from pydantic_ai import Agent, Tool
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
 from tests.integrations.dropped_effects import DroppedEffects
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import execute, held
 from tests.integrations.pydantic_ai.test_durable_made_defaults import sending
 from tests.integrations.tool_warnings import ToolWarnings
 
@@ -21,7 +21,7 @@ class TestWarnings(ToolWarnings, DroppedEffects):
         await self.check_timeout_keeps_permit(endpoints, namespace, lambda push: push)
 
 
-def test_a_retry_warns_if_a_call_that_has_taken_its_key_skips_an_added_approval():
+def test_a_retry_is_held_before_a_call_that_has_taken_its_key_skips_an_added_approval():
     async def pay() -> None:
         keys.append(tallystick.current_run().effect_key)
         if len(keys) == 1:
@@ -32,9 +32,9 @@ def test_a_retry_warns_if_a_call_that_has_taken_its_key_skips_an_added_approval(
         await Agent("test", name="bot", tools=tools, capabilities=[TallystickDurability()]).run("go")
 
     keys = []
-    execute(body, retries=1)
-    assert keys == [keys[0]] * 2
-    assert ["without the approval that it now needs" in each for each in PROGRAM["warnings"]] == [True]
+    with held("added_approval"):
+        execute(body, retries=1)
+    assert len(keys) == 1
 
 
 def test_a_result_that_cannot_be_stored_is_reported_with_its_tool():

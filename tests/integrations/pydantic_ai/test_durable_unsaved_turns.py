@@ -1,7 +1,7 @@
 """Turns whose block or whose model ends early. Each run ends with a replay."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -13,7 +13,7 @@ import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
 from tests.integrations.deploys import repeat_until_it_goes_on
 from tests.integrations.durable_scenario import pay, simulate, world
-from tests.integrations.loop_checks import PROGRAM, execute
+from tests.integrations.loop_checks import PROGRAM, execute, refused
 from tests.integrations.pydantic_ai.test_durable import bot, plain, respond, stream
 from tests.simulated.workflows.harness import has_status
 
@@ -164,7 +164,7 @@ def test_a_rejected_retry_is_not_taken_for_the_outage_before_it():
 
 
 @pytest.mark.parametrize("starts_over", [True, False])
-def test_a_fallback_in_the_same_block_gets_a_warning_if_it_lacks_the_earlier_tool_calls(starts_over):
+def test_a_fallback_in_the_same_block_is_refused_if_it_lacks_the_earlier_tool_calls(starts_over):
     async def body(agent):
         store, world.error = TallystickConversationStore(agent.client), ModelHTTPError(503, "model")
         async with store.turn("ann") as conversation:
@@ -176,5 +176,24 @@ def test_a_fallback_in_the_same_block_gets_a_warning_if_it_lacks_the_earlier_too
                 )
         return await saved_texts(store)
 
-    assert execute(body) == [*["fail", "booked 2"] * (not starts_over), "hi", "done: hi"]
-    assert any("outside the block" in each for each in PROGRAM["warnings"]) if starts_over else not PROGRAM["warnings"]
+    with refused("EFFECT_IN_DOUBT") if starts_over else nullcontext():
+        assert (execute(body), PROGRAM["warnings"]) == (["fail", "booked 2", "hi", "done: hi"], ())
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_a_block_does_not_end_without_the_run_of_an_agent_in_a_step(is_saved):
+    async def body(agent):
+        async with (store := TallystickConversationStore(agent.client)).turn("ann") as conversation:
+
+            async def talk():
+                result = await bot().run("hi", conversation=conversation)
+                if is_saved:
+                    await store.save(result)
+
+            PROGRAM["save"] = talk
+            await save_in_step()
+            await agent.sleep(60)
+        return await saved_texts(store)
+
+    with nullcontext() if is_saved else refused("NOT_RECORDED"):
+        assert execute(body) == ["hi", "done: hi"]

@@ -413,9 +413,8 @@ class Loop:
                 f"A guardrail of agent {self.name!r} now refuses a call of {tool!r} that had begun, so its effect may "
                 "have happened. Cancel this run, or choose `repeat` to make the call again with the same key."
             )
-            key, execution = digest_of(["readmit", self._first_name(label, place)]), execution_of(scope)
-            with execution.suspension.calling(scope) if execution else nullcontext(), outside_runs():
-                await scope.run.replay.journal.confirm(scope, key, Divergence("refused_call", message, "", label))
+            key = digest_of(["readmit", self._first_name(label, place)])
+            await _confirm(key, Divergence("refused_call", message, "", label))
         await self._repeat_old_mark("readmit", place)
 
     def missing_result(self, place: JSON) -> str:
@@ -540,13 +539,14 @@ class Loop:
 
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
         made = None if was_asked else self._stored(f"tool/{tool}", place)
-        notes, is_made = _scope().run.replay.notes, made and made.step and made.step.is_completed
+        is_made = made and made.step and made.step.is_completed
         if (is_made or has_taken_key(_scope(), name)) and not was_asked and digest_of(name) not in _scope().asked:
             if _scope().run.replay.retries and not is_made:
-                notes.warn(
-                    f"a retry calls the tool {tool!r} without the approval that it now needs, since that call had "
-                    "already taken its effect key. Check whether its effect is wanted"
+                message = (
+                    f"An approval is now needed for tool/{tool}, but this call has already taken its effect key, so it "
+                    "may have taken effect. With `repeat`, it is made again without that approval, and keeps its key."
                 )
+                await _confirm(digest_of(["waived", name]), Divergence("added_approval", message, f"tool/{tool}"))
             return True  # A deploy has added the approval since that call, which no answer could undo.
         if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
@@ -573,6 +573,12 @@ def with_inherited(options: LoopOptions) -> LoopOptions:
 def model_output_digest(value: object) -> str:
     """Return a digest of what a model has sent, or "" for None. `digest_of` would refuse some, such as huge numbers."""
     return "" if value is None else digest_of(json.dumps(value, sort_keys=True, default=str))
+
+
+async def _confirm(key: str, doubt: Divergence) -> None:
+    execution = execution_of(scope := _scope())
+    with execution.suspension.calling(scope) if execution else nullcontext(), outside_runs():
+        await scope.run.replay.journal.confirm(scope, key, doubt)
 
 
 def _storable(arguments: JSON) -> JSON:

@@ -50,7 +50,6 @@ class Reruns:
             if refused is None or refused.value["retries"] == execution.retries:
                 self._note(refusal, retries=execution.retries)
                 return Invalid(f"{problem}. A retry of this run may repeat the effect", metadata={"loop": ""})
-            run.warn(problem)
         self._note(_used(self.turn, part, call))
         return None
 

@@ -17,6 +17,7 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, re
 
 from tallystick._model.digests import digest_of
 from tallystick._util.context_variables import setting
+from tallystick.errors import Invalid, Reason
 from tallystick.integrations._loops.ends import saves_cut_turn
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.integrations._loops.loop import NO_RESULT, Loop, model_output_digest
@@ -26,6 +27,7 @@ from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
 from tallystick.integrations.pydantic_ai._unsaved import ON_SAVE, awaiting_save, withdraw_finished
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
+from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 
@@ -75,7 +77,23 @@ class OpenTurn:
         if self.caller and self.caller is not CURRENT.get():  # A replay skips the step that saves.
             for each in self.finished:
                 self.caller.run.replay.notes.replace(BEGUN, _saved_key(each), {})
+        self.note_skipped(is_saved=True)
         self.finished, self.saved = [], {*(self.saved or ()), *replies_in(conversation.messages)}
+
+    def note_skipped(self, *, is_saved: bool) -> None:
+        """Store that the block has, or no longer has, a run whose result a replay won't get."""
+        if self.place:
+            notes, key = self.place.scope.run.replay.notes, digest_of(["skipped agent", self.place.id])
+            if not is_saved or notes.get(BEGUN, key):
+                notes.replace(BEGUN, key, {"is_saved": is_saved})
+
+    async def check_skipped(self) -> None:
+        """Refuse to end the block without such a run."""
+        if self.place:
+            note = self.place.scope.run.replay.notes.get(BEGUN, digest_of(["skipped agent", self.place.id]))
+            if note and not note.value["is_saved"]:
+                message = "store.turn can't save an agent that has run in a step. Move the whole block into that step"
+                await refuse(self.place.scope, Invalid(message, reason=Reason.NOT_RECORDED))
 
     def unsaved_results(self) -> list[AgentRunResult[Any]]:
         """Return what the block has to save at its end."""
@@ -90,12 +108,14 @@ class OpenTurn:
             return
         failed = [each for each in self.new_messages() if each.conversation_id == conversation_id]
         if failed and replies_in(failed).keys().isdisjoint(replies_in(history)):
-            self.failure = None
+            failure, self.failure = self.failure, None
             if self.loop.unsaved.warnings():
-                self.loop.scope.run.replay.notes.warn(
+                message = (
                     "a block of store.turn runs an agent again after an error, without the tool calls that came before "
-                    "that error, so they may be repeated. Catch the error outside the block, and begin a new turn"
+                    "that error, so they could be repeated. Catch the error outside the block, and begin a new turn"
                 )
+                self.failure = failure  # The conversation has to get those calls.
+                raise refusal(self.loop.scope, Invalid(message, reason=Reason.EFFECT_IN_DOUBT, metadata={"loop": ""}))
 
     async def to_save(self, caller: Scope) -> list[ModelMessage]:
         """Return the messages that the conversation needs although the turn has ended early, if any."""
@@ -139,7 +159,11 @@ def note_result(result: AgentRunResult[Any], conversation_id: str | None) -> Non
     turn, replies = OPEN_TURN.get(), replies_in(result.all_messages()).keys()
     while turn and turn.conversation_id != conversation_id:
         turn = turn.outer
-    if turn and turn.caller is CURRENT.get() and not replies <= (turn.saved or set()):
+    if turn is None or replies <= (turn.saved or set()):
+        return
+    if turn.caller is not CURRENT.get():
+        turn.note_skipped(is_saved=False)
+    else:
         turn.finished = [*(each for each in turn.finished if _last_reply(each) not in replies), result]
 
 
@@ -162,6 +186,7 @@ async def open_turn(
         return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
 
     async def save_finished() -> None:
+        await opened.check_skipped()
         for result in opened.unsaved_results():
             await store.save(result, scope=scope)
         # An agent without the adapter reports no result. In a workflow, a replay wouldn't get the same one.
