@@ -105,11 +105,6 @@ CALLS = {
 }
 
 
-def warnings():
-    """Return the run's warnings, apart from the one that a tool's key always gets once its error is handled."""
-    return [each for each in PROGRAM["warnings"] if "that call gets another key" not in each]
-
-
 @pytest.mark.long(keep=8)
 @pytest.mark.parametrize("wait", ["interrupt", "ask", "sleep"])
 @pytest.mark.parametrize("callee", CALLS)
@@ -126,7 +121,7 @@ def test_a_node_that_waits_before_its_fallback_does_not_repeat_the_failed_call(c
             await invoice()
 
     run(checkout, answers=[] if wait == "sleep" else [True])
-    assert (made, warnings()) == (["declined", "invoice"], [])
+    assert (made, PROGRAM["warnings"]) == (["declined", "invoice"], ())
     assert "callback" not in caplog.text
 
 
@@ -143,7 +138,7 @@ def test_a_retry_does_not_repeat_a_call_beside_its_fallback(callee):
             raise errors.pop()
 
     run(checkout, retries=1)
-    assert (made, warnings()) == (["declined", "invoice"], [])
+    assert (made, PROGRAM["warnings"]) == (["declined", "invoice"], ())
 
 
 @pytest.mark.long(keep=6)
@@ -210,7 +205,7 @@ def test_a_tool_that_has_interrupted_runs_again_so_that_each_question_gets_its_o
 
     run(checkout, answers=["card", "invoice"])
     assert ("card" in made) != has_step
-    assert any("has succeeded when its task ran again" in each for each in warnings()) != has_step
+    assert any("has succeeded when its task ran again" in each for each in PROGRAM["warnings"]) != has_step
 
 
 def test_one_retry_repeats_all_parallel_calls_that_have_failed():
@@ -257,7 +252,7 @@ def test_an_error_is_stored_before_its_node_can_begin_a_fallback(callee):
             await send_invoice()
 
     run_killed(graph_of(checkout))
-    assert (made, warnings()) == (["declined", "invoice", "invoice"], [])
+    assert (made, PROGRAM["warnings"]) == (["declined", "invoice", "invoice"], ())
 
 
 @pytest.mark.parametrize("prices", [[100, 100], [100, 101]])
@@ -274,7 +269,7 @@ def test_a_run_warns_if_a_task_has_another_result_than_the_one_that_was_acted_on
 
     run_killed(graph_of(checkout))
     assert used == set(prices)
-    assert ["now has another one" in each for each in warnings()] == [True] * (len(used) - 1)
+    assert ["now has another one" in each for each in PROGRAM["warnings"]] == [True] * (len(used) - 1)
 
 
 @pytest.mark.parametrize("callee", ["step", "task", "subgraph", "tool with_step", "tool with_key"])
@@ -289,7 +284,7 @@ def test_a_retry_warns_if_the_key_of_a_node_may_have_served_a_fallback(callee):
 
     run(checkout, retries=1)
     assert made == ["declined", "invoice", "card"]
-    assert any("both the call and a fallback" in each for each in warnings())
+    assert any("both the call and a fallback" in each for each in PROGRAM["warnings"])
 
 
 @pytest.mark.parametrize("is_caught", [False, True])
@@ -310,7 +305,7 @@ def test_the_timeout_of_a_task_is_stored_like_its_error(is_caught):
             await invoice()
 
     run(checkout, answers=[True] * is_caught)
-    assert (made, warnings()) == (["late", "invoice" if is_caught else "card"], [])
+    assert (made, PROGRAM["warnings"]) == (["late", "invoice" if is_caught else "card"], ())
 
 
 @pytest.mark.parametrize("callee", ["subgraph", "tool"])

@@ -8,7 +8,7 @@ from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import ToolException, tool
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode
+from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
 
 import tallystick
@@ -222,18 +222,27 @@ def test_a_node_keeps_an_error_whose_fallback_a_bad_deploy_has_not_reached():
 
 
 @pytest.mark.parametrize("handler", ["node", "tool"])
-def test_a_run_warns_if_its_model_may_repeat_a_tool_with_a_new_key(handler):
+def test_only_the_next_equal_call_of_a_failed_tool_gets_its_key(handler):
+    keys = []
+
     @tool
-    async def pay() -> str:
-        """Pay, and lose the reply."""
-        raise ToolException(tallystick.current_run().effect_key)
+    async def pay(amount: int) -> str:
+        """Pay, and lose the first reply."""
+        keys.append(tallystick.current_run().effect_key)
+        if len(keys) == 1:
+            raise ToolException
+        return "paid"
+
+    async def model(_state):
+        call = {"name": "pay", "args": {"amount": 2 if len(keys) == 1 else 1}, "id": str(len(keys))}
+        return {"messages": [AIMessage("", tool_calls=[call] * (len(keys) < 4))]}
 
     pay.handle_tool_error = handler == "tool"
-    graph = graph_of(ToolNode([pay], handle_tool_errors=True))
-    call = AIMessage("", tool_calls=[{"name": "pay", "args": {}, "id": "1"}])
+    builder = StateGraph(MessagesState).add_node(model).add_node(ToolNode([pay], handle_tool_errors=True))
+    graph = builder.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
 
     async def body(agent):
-        await run_graph(agent, graph, {"messages": [call]})
+        await run_graph(agent, graph.compile(), HI)
 
     execute(body)
-    assert any("that call gets another key" in each for each in PROGRAM["warnings"])
+    assert [keys.index(each) for each in keys] == [0, 1, 0, 3]

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import nullcontext
-from typing import Annotated
 
 import pytest
 from langchain_core.language_models import FakeListChatModel, GenericFakeChatModel
@@ -12,7 +11,6 @@ from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import RetryPolicy
-from pydantic import Field
 
 import tallystick
 from tallystick.integrations.langgraph import run_graph
@@ -64,20 +62,6 @@ class TestDroppedEffects(DroppedEffects):
 
     async def call_subagent(self, function):
         await graph_of(ToolNode([tool(function)])).ainvoke({"messages": [reply_calling(function)]})
-
-
-def test_a_schema_that_now_refuses_a_call_which_has_paid_gives_a_warning():
-    async def body(agent):
-        @tool
-        async def pay(order: Annotated[int, Field(le=0 if world.bank else 9)]) -> str:
-            """Pay, and lose the connection."""
-            await pay_in_step(order)
-            raise ConnectionError
-
-        await run_graph(agent, graph_of(ToolNode([pay])), {"messages": [AIMessage("", tool_calls=[call_of(1)])]})
-
-    execute(body, retries=1)
-    assert ["after it took its effect key" in each for each in PROGRAM["warnings"]] == [True]
 
 
 @pytest.mark.parametrize("is_skipped", [True, False])

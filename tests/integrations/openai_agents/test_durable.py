@@ -608,18 +608,23 @@ def test_hooks_that_get_text_for_an_object_cause_a_warning(caplog):
     assert "hooks get the result of the tool 'tags'" in caplog.text
 
 
-@pytest.mark.parametrize("takes_key", [False, True])
-def test_the_log_warns_if_the_model_gets_the_error_of_a_tool_with_a_key(caplog, takes_key):
-    @function_tool
-    async def transfer():
-        raise ValueError(tallystick.current_run().effect_key if takes_key else "closed")
+def test_only_the_next_equal_call_of_a_failed_tool_gets_its_key():
+    keys = []
 
-    execute(lambda _: answer(Agent(name="bot", model=calling("transfer"), tools=[transfer])))
-    assert ("that call gets another key" in caplog.text) == takes_key
+    @function_tool
+    async def transfer(amount: int):
+        keys.append(tallystick.current_run().effect_key)
+        if len(keys) == 1:
+            raise ConnectionError
+
+    calls = [[function_call("transfer", {"amount": each}, call_id=str(at))] for at, each in enumerate([1, 2, 1, 1])]
+    model = ScriptedModel([*calls, [assistant_message("ok")]])
+    execute(lambda _: answer(Agent(name="bot", model=model, tools=[transfer])))
+    assert [keys.index(each) for each in keys] == [0, 1, 0, 3]
 
 
 @pytest.mark.parametrize("is_step", [False, True])
-def test_a_run_warns_if_a_tool_asks_about_an_error_that_is_not_stored(is_step):
+def test_a_tool_may_not_ask_about_an_error_that_is_not_stored(is_step):
     async def card():
         raise ValueError(tallystick.current_run().effect_key)
 
@@ -630,8 +635,12 @@ def test_a_run_warns_if_a_tool_asks_about_an_error_that_is_not_stored(is_step):
         except ValueError:
             await tallystick.current_run().agent.ask("Invoice?")
 
-    execute(lambda _: answer(Agent(name="bot", model=calling("transfer"), tools=[transfer])), answers=[True])
-    assert any("waits after an error that isn't stored" in each for each in PROGRAM["warnings"]) != is_step
+    bot = Agent(name="bot", model=calling("transfer"), tools=[transfer])
+    if is_step:
+        execute(lambda _: answer(bot), answers=[True])
+    else:
+        with pytest.raises(agents.UserError, match="NOT_RECORDED"):
+            execute(lambda _: answer(bot))
 
 
 def test_a_tool_that_waits_changes_a_session_once():

@@ -98,24 +98,28 @@ def test_the_tool_beside_it_finishes_first():
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.parametrize("key", ["own", "inner", "none"])
+@pytest.mark.parametrize("key", ["own", "inner"])
 @pytest.mark.parametrize("failure", ["error", "timeout"])
-def test_a_run_warns_if_its_model_may_repeat_a_tool_with_a_new_key(failure, key):
+def test_the_next_call_of_a_failed_tool_gets_its_key(failure, key):
     calls = []
 
     @tallystick.step
-    async def charge(effect_key): ...
+    async def charge(effect_key):
+        return effect_key
 
     async def order() -> str:
-        calls.append(tallystick.current_run().effect_key if key == "own" else key == "inner" and await charge())
+        calls.append(tallystick.current_run().effect_key if key == "own" else await charge())
         if len(calls) == 1:
             await asyncio.sleep(10 * (failure == "timeout"))
             raise ModelRetry("The bank hasn't answered.")
         return "ordered"
 
+    def tries_twice(_messages, _info):
+        return ModelResponse([ToolCallPart("order") if len(calls) < 2 else TextPart("Done.")])
+
     async def body(_agent):
         tools, capabilities = [Tool(order, timeout=5)], [TallystickDurability(stream=False)]
-        await Agent(FunctionModel(respond), name="bot", tools=tools, capabilities=capabilities).run("Go.")
+        await Agent(FunctionModel(tries_twice), name="bot", tools=tools, capabilities=capabilities).run("Go.")
 
     execute(body)
-    assert any("that call gets another key" in each for each in PROGRAM["warnings"]) == (key != "none")
+    assert (calls, PROGRAM["warnings"]) == (calls[:1] * 2, ())

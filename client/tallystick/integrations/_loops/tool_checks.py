@@ -7,9 +7,8 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, Final, cast
 
 from tallystick._model.json import JSON
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Reason
 from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
-from tallystick.integrations._loops.failed_tools import warn_of_wait_after_error
 from tallystick.integrations._loops.moved_keys import check_first_key, check_own_key
 from tallystick.integrations._loops.tool_variables import ToolVariables, check_skipped_tool
 from tallystick.runs.current import CURRENT
@@ -88,7 +87,14 @@ async def call_checked(
             raise refusal
         handling = scope.failures.own(action.handling) if action.label in EVENT_WAITS else None
         if isinstance(handling, Exception) and scope.has_taken_key and not scope.failures.has_led_to(handling):
-            warn_of_wait_after_error(scope, tool)
+            refusal = Invalid(
+                f"{tool} can't wait after an error that isn't stored, since it would make the failed call again when "
+                "it continues, whatever the answer is",
+                reason=Reason.NOT_RECORDED,
+                metadata={"loop": ""},
+                advice="Move the call that can fail into a step, and wait in the `except` block around that step.",
+            )
+            raise new_refusal(scope, refusal)
 
     scope.run.replay.journal.cursor(scope)  # A plain function reads it on another thread.
     scope.on_call = check

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from langgraph.errors import GraphBubbleUp
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid, Reason
 from tallystick.integrations._loops.errors import is_cancelled
-from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations._loops.moved_keys import first_key_note
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.notes import BEGUN, Note
@@ -15,15 +16,23 @@ from tallystick.runs.retries.failed_calls import check_next_attempt, cleanup_war
 from tallystick.workflows.failed_cleanups import check_cancelled_attempt, is_in_loser
 
 
-def record_tool_end(part: Part, error: BaseException | None) -> None:
-    """Warn if a task has handled the error of a tool that had used an effect key, since a model may call it again."""
-    if part.parent and part.label.startswith("tool/"):
-        if error is None:
-            part.parent.failed_with_keys.pop(part.request, None)
-        elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp) and _has_had_key(part):
-            part.parent.failed_with_keys[part.request] = part.label
-    for label in [*part.failed_with_keys.values()] if error is None else ():  # It has handled those errors.
-        warn_of_new_key(part.scope, label.removeprefix("tool/"))
+def choose_key(tool: Part) -> None:
+    """Give a tool the key of an equal call that has failed. Call this on the run's event loop."""
+    keys, name = tool.scope.run.replay.keys, tool.scope.inside
+    keys.begins(name)
+    keys.take(name, tool.match, keys.now(), was_begun=_has_had_key(tool))
+
+
+def leave_key(tool: Part, error: BaseException | None) -> None:
+    """Record how that tool has ended, on the same loop."""
+    keys, name = tool.scope.run.replay.keys, tool.scope.inside
+    if isinstance(error, GraphBubbleUp):
+        return
+    if error is None and not tool.has_error_result:
+        keys.settle(name)
+    elif isinstance(error, Exception | asyncio.CancelledError | None) and _has_had_key(tool):
+        keys.leave(name, tool.label, tool.match)
+    keys.ends(name)
 
 
 def _has_had_key(tool: Part) -> bool:

@@ -63,7 +63,8 @@ class Part:
         has_started_tasks: that number has grown until the tool's end.
         refused_calls: the warnings that are due if it succeeds although Tallystick has refused its calls.
         failed_subgraphs: the `ns` of each graph that this task has invoked and that has ended with an error.
-        failed_with_keys: by their requests, the labels of its failed tool calls that had used an effect key.
+        match: for a tool that a model has called, a digest that equal calls in its turn share.
+        has_error_result: that tool has turned its error into a message for the model.
         used: what a model has reported so far, until its complete reply is counted.
         call_chunks: the parts of tool calls that a model has streamed so far.
         has_effect: it or one of its steps has had an effect. Those of its subgraphs don't count.
@@ -115,7 +116,8 @@ class Part:
     refusal: Refused | None = None
     refused_calls: list[str] = field(default_factory=list)
     failed_subgraphs: set[str] = field(default_factory=set)
-    failed_with_keys: dict[str, str] = field(default_factory=dict)
+    match: str = ""
+    has_error_result: bool = False
     results: dict[Part, object] = field(default_factory=dict)
     runner: asyncio.Task[Any] | None = None
     asked_for: set[str] = field(default_factory=set)

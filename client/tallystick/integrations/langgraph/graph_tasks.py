@@ -41,7 +41,6 @@ from tallystick.integrations._loops.cut_calls import (
     write_notes_soon,
 )
 from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
-from tallystick.integrations._loops.failed_tools import warn_of_new_key
 from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
 from tallystick.integrations._loops.moved_keys import check_first_key, refuse_until_retry
 from tallystick.integrations._loops.options import LoopOptions
@@ -49,8 +48,9 @@ from tallystick.integrations._loops.reruns import Reruns
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import (
     check_interrupts,
+    choose_key,
+    leave_key,
     prepare_next_attempt,
-    record_tool_end,
     warn_of_earlier_attempt,
 )
 from tallystick.integrations.langgraph.graph_continuing import RecursionLimit
@@ -413,6 +413,9 @@ class GraphTasks(BaseCallbackHandler):
         part.is_silent = True
         if event.get("tool_call_id"):
             part.arguments = digest_of(stable_json(event.get("inputs") or input_str))
+            if not part.is_in_step:
+                part.match = digest_of([label, self._turn, task.graph_ns, part.arguments])
+                self._on_loop(partial(choose_key, part))
         check_tool_input(self._run, label, input_str)
         self._on_loop(partial(self._note_tool, task, label))
         if not part.is_in_step:
@@ -523,8 +526,8 @@ class GraphTasks(BaseCallbackHandler):
             self._check_end(run_id)
         if part and self.permits and self.permits.has_missed(run_id):
             raise Invalid(f"{part.label} has blocked the event loop, so it couldn't wait for its limit. Use ainvoke")
-        if part and isinstance(output, ToolMessage) and output.status == "error" and part.scope.has_used_key:
-            warn_of_new_key(part.scope, part.label.removeprefix("tool/"))
+        if part and isinstance(output, ToolMessage) and output.status == "error":
+            part.has_error_result = True
         self._end(run_id, None)
         if not part and running_loop() is None and (self._was_cut or is_cancelled(self._root.scope)):
             # The run's cleanup and its end wait for this thread, and so for the writes.
@@ -750,7 +753,8 @@ class GraphTasks(BaseCallbackHandler):
             self.interrupted_steps.update({each.id: scope_of_interrupt(part, error) for each in error.args[0]})
         self._check_repeats(part, error)
         self._pass_on_refusal(part, error)
-        record_tool_end(part, error)
+        if part.match:
+            self._on_loop(partial(leave_key, part, error))
         if isinstance(error, GraphInterrupt) and part.parent:
             part.parent.has_inner_interrupt = True
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):

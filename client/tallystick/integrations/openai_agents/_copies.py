@@ -402,8 +402,7 @@ class DurableCopies:
             with tallying(context.usage, spent.add), watched as found:
                 result = await invoke()
             if has_failed or own.run.loop.time() >= deadline_s:  # The SDK's timeout doesn't reach `on_error`.
-                how_to_fail = " with failure_error_function=None" if has_failed else ""
-                await end_failed_tool(own, tool.name, how_to_fail=how_to_fail)
+                await end_failed_tool(own)
             return result | found | ({"usage": serialize_usage(spent)} if spent.requests else {})
 
         async def invoke() -> dict[str, object]:

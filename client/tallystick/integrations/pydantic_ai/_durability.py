@@ -536,8 +536,7 @@ class _Step:
                 if dumped["kind"] in _FAILED_KINDS:
                     forget_behind_result(cast("Scope", CURRENT.get()))
                 if dumped["kind"] in (*_FAILED_KINDS, "tool_failed"):
-                    ends_turn = dumped["kind"] in _FAILED_KINDS and ctx.last_attempt
-                    await end_failed_tool(cast("Scope", CURRENT.get()), params.name, ends_turn=ends_turn)
+                    await end_failed_tool(cast("Scope", CURRENT.get()))
             if has_result and has_tool_hooks(ctx) and repr(load_outcome(codec, dumped).result) != repr(result.result):
                 warn_once(HOOK_WARNING.format(params.name))
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
