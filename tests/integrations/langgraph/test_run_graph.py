@@ -381,11 +381,10 @@ async def without_adapter(agent):
 
 
 @pytest.mark.parametrize("has_checkpointer", [False, True])
-def test_a_payment_in_a_graph_with_checkpoints_warns_without_the_adapter(has_checkpointer, caplog):
+def test_a_payment_in_a_graph_with_checkpoints_is_refused_without_the_adapter(has_checkpointer):
     deploy(sequence(lambda: charge(9), checkpointer=InMemorySaver() if has_checkpointer else None))
-    outcome(without_adapter)
-
-    assert ("Run the graph with run_graph" in caplog.text) == has_checkpointer
+    with pytest.raises(tallystick.Invalid, match="AMBIGUOUS_CALL") if has_checkpointer else nullcontext():
+        outcome(without_adapter)
 
 
 def test_a_subgraph_in_a_step_is_refused():
