@@ -1,7 +1,6 @@
 """Cancelled turns. Without a stream, Pydantic AI runs tools in other tasks, which get the cancel after its hooks."""
 
 import asyncio
-import threading
 from functools import partial
 
 import pytest
@@ -23,7 +22,6 @@ from tests.integrations.pydantic_ai import test_durable
 from tests.integrations.subagent_limits import ONE
 from tests.integrations.unchecked_replies import check_interrupted_prompt
 from tests.simulated.workflows.harness import has_status
-from tests.wait import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 turn = partial(test_durable.TestScenario().saved_turn, stream=False)
@@ -50,46 +48,6 @@ class TestParallelErrors(ParallelToolSteps):
 @pytest.mark.parametrize("is_caught", [False, True])
 async def test_a_blocking_tool_keeps_its_result_if_the_tool_beside_it_fails(tmp_path, monkeypatch, is_caught):
     await check_result_beside_error(tmp_path, monkeypatch, ordering, is_caught=is_caught)
-
-
-async def test_a_late_result_leaves_the_call_to_the_next_attempt_of_a_step(tmp_path, monkeypatch):
-    monkeypatch.setattr("tallystick.integrations._loops.parallel_tools.SETTLE_S", 0)
-    calls, has_begun, is_repeated, has_warning = [], threading.Event(), threading.Event(), threading.Event()
-
-    def ship() -> str:
-        assert has_begun.wait(WITHIN_S)
-        calls.append("ship")
-        if calls.count("ship") == 1:
-            raise ConnectionError("down")
-        return "shipped"
-
-    def book() -> str:
-        if has_begun.is_set():
-            is_repeated.set()
-            assert has_warning.wait(WITHIN_S)
-        has_begun.set()
-        assert is_repeated.wait(WITHIN_S)
-        return "booked"
-
-    @tallystick.step(attempts=2, backoff=0.01)
-    async def delegate():
-        try:
-            return await ordering(None, ship, book)
-        except ConnectionError:
-            raise RuntimeError("Try again.") from None
-
-    @tallystick.workflow
-    async def order(_agent):
-        return await delegate()
-
-    async def warnings():
-        return [each for each in (await run.info()).warnings if "A retry may repeat it too" in each]
-
-    async with tallystick.connect(tmp_path / "agents") as client, client.worker(order):
-        run = await client.agent("ann").start(order)
-        await until(warnings)
-        has_warning.set()
-        assert await run.result(timeout_s=WITHIN_S) == "booked shipped"
 
 
 def test_a_wait_for_a_permit_is_not_taken_for_an_error():

@@ -58,7 +58,7 @@ def once(
     the node runs again. Equal tool calls in one `ToolNode` share their effect. Both of those are logged.
 
     The node's next turn, and a fork of the thread, run the effect again. The subgraphs and `@task` calls of a node can
-    use a name only once among them, since LangGraph starts them anew when it retries that node.
+    use a name only once among them, since LangGraph starts them again when it retries that node.
 
     Pass what identifies an effect as a JSON argument. A repetition must have the same function and equal arguments.
     `once` looks only three levels deep into closures and objects, at up to 100 parts of each, and doesn't see global

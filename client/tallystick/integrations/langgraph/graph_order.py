@@ -78,7 +78,7 @@ class StartOrder:
         self._check_unchanged(task, _Start(digest_of(["subgraph", task.ns]), ns, self._inputs[ns]))
 
     def check_key(self, part: Part, effect: str, tasks: list[Part]) -> Invalid | None:
-        """Return an error if a part gets another effect key because one of the tasks around it was started anew."""
+        """Return an error if a part gets another effect key because one of the tasks around it was started again."""
         task, *callers = tasks
         label, is_repeated = f"{part.label} {effect}", False
         for each in tasks[:-1]:  # LangGraph has retried the caller.
@@ -94,7 +94,7 @@ class StartOrder:
                 self._key_users[user] = ns
         if not is_repeated:
             return None
-        problem = f"a retry has started the subgraph or @task around {part.label} anew, so it gets another effect key"
+        problem = f"a retry has started the subgraph or @task around {part.label} again, so it gets another effect key"
         return refuse_until_retry(
             part.scope, problem, "Leave retries to run_graph, which continues where the error was"
         )

@@ -24,7 +24,7 @@ IN_TURNS: Final[ContextVar[Mapping[tuple[Scope | None, str | None], _Finished]]]
 )
 """A workflow's blocks of `store.turn` around the code, by caller and conversation, with their finished loops."""
 ON_SAVE: Final[ContextVar[tuple[Callable[[Conversation], None], ...]]] = ContextVar("tallystick_on_save", default=())
-"""Tells each block of `store.turn` around the code what that code saves."""
+"""Reports what the code saves to each block of `store.turn` around it."""
 
 
 @contextmanager
