@@ -38,6 +38,7 @@ from tallystick.runs.shapes import (
     cut_loss,
     has_factories,
     has_ignored_keys,
+    library_classes,
     lost_objects,
     made_defaults,
     marked_like,
@@ -65,8 +66,8 @@ _WRAPPERS: Final = (typing.Annotated, typing.Required, typing.NotRequired, typin
 _TRUTH: Final = {"yes": True, "y": True, "on": True, "1": True, "no": False, "n": False, "off": False, "0": False}
 """What people write for a `bool`, besides `true` and `false`."""
 
-_UNFIT: Final = "a value that doesn't fit its annotation. Annotate it with its exact type"
-_UNSTABLE: Final = "a field that its type makes up anew in each replay, as a validator may"
+_UNFIT: Final = "a value that its annotation doesn't restore. Annotate it with its exact type"
+_UNSTABLE: Final = "a field that its type makes up again in each replay, as a validator may"
 _RESULT_IS_KEPT: Final = "The result is stored. Once its annotation has changed, a retry gets it without a new call."
 
 
@@ -104,7 +105,9 @@ class Types:
         if is_exact:
             return with_shape(stored, shape)
         if loss := self.loss("return", result, with_shape(stored, shape), must_fit=True):
-            shape = self.shapes.shape_of(result) if self.is_json("return") else shape
+            if self.is_json("return"):
+                shape = self.shapes.shape_of(result)
+                shape |= library_classes(result, shape, self._package)
             if tree := types_in(result, enters_objects=True):
                 shape["types"] = tree
             shape, loss = self.exact_shape("return", result, stored, shape)
@@ -244,6 +247,8 @@ class Types:
         plain, shape = (value.value, value.shape) if isinstance(value, Shaped) else (value, {})
         if "lost" in shape and shape["lost"][0] == annotation_digest(wanted):
             raise self._lost(name, shape["lost"][1])
+        if name == "return" and "library" in shape and "lost" not in shape and self.is_json(name):
+            return self.shapes.restore_by_names(plain, shape)  # Only the run's own code has written this shape.
         if self.is_json(name) or "own" in shape:
             typed = with_types(plain, shape["types"]) if "types" in shape else plain
             if is_sent and typed is not plain:

@@ -7,7 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.secret import Secret
@@ -107,7 +107,7 @@ def first_loss(given: Any, restored: Any, allowed: Allowed | None = None) -> Los
             return Loss(kind.__qualname__, kind.__qualname__, text)
     both = _parts(given, restored)
     if both and len(both[0]) == len(both[1]):
-        return next(filter(None, (first_loss(*pair, allowed) for pair in zip(*both, strict=True))), None)
+        return next(filter(None, (first_loss(own, new, allowed) for own, new in zip(*both, strict=True))), None)
     if (allowed and allowed.in_library) or (both is None and _is_equal(given, restored)):
         return None
     return Loss(kind.__qualname__, kind.__qualname__, UNLISTED_KEYS if kind is dict else "")
@@ -131,10 +131,10 @@ def _lost_detail(given: Any, restored: Any) -> Loss | None:
 
 
 def _lost_attribute(given: Any, restored: Any) -> str:
-    """Return the name of a model's private attribute that has changed. A lock or a client is made anew."""
+    """Return the name of a model's private attribute that has changed. A lock or a client is made again."""
     for name in given.__private_attributes__ if is_model(given) else ():
         own, other = getattr(given, name, None), getattr(restored, name, None)
-        is_remade = type(own) is type(other) and type(own).__eq__ is object.__eq__
+        is_remade = type(own) is type(other) and cast("Any", type(own)).__eq__ is object.__eq__
         if not (is_remade or _is_equal(own, other)):
             return str(name)
     return ""

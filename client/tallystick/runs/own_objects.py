@@ -63,7 +63,8 @@ def is_of_library(value: object, own_package: str) -> bool:
     if module.partition(".")[0] == own_package:
         return False
     path = getattr(sys.modules.get(module), "__file__", None)
-    return path.startswith(_LIBRARIES) if path else module != "__main__"
+    # An environment may be layered on others, as that of `uv run --with` is.
+    return path.startswith(_LIBRARIES) or "site-packages" in path if path else module != "__main__"
 
 
 def _is_id(name: object) -> bool:

@@ -18,7 +18,8 @@ fields, members of enums and time zones. It is a tree of dicts with these keys:
     cut       its JSON has only the fields of the base class that the model around it declares
 
 The root has `has_classes` if the tree names any, and `own` if `types` alone restores the value while its annotation
-doesn't. `lost` has the digest of an annotation with which the value is refused, and the reason. The root has
+doesn't. For a result without an annotation, `library` has the modules and names of its classes, if all are of
+libraries. `lost` has the digest of an annotation with which the value is refused, and the reason. The root has
 `fits` if the value got its classes back when it was stored, so that only a deploy can have taken one away.
 `rivals` lists the classes in its unions: none of them can be the new name of a stored class. `partial` marks a step's
 recorded argument whose JSON hides some of its content.
@@ -31,6 +32,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import operator
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -56,6 +58,7 @@ from tallystick.runs.annotated_classes import (
 from tallystick.runs.common_types import in_zone, types_in, with_types
 from tallystick.runs.lookalikes import has_lookalikes
 from tallystick.runs.losses import SCALARS, Allowed, Loss, first_loss
+from tallystick.runs.own_objects import is_of_library
 
 Convert = Callable[[Any, JSON], object]
 _Objects = list[tuple[Any, Shape]]
@@ -146,6 +149,13 @@ class Shapes:
                     restored = self._built(wanted, value, shape)
             shape = _for_fields(restored, value, shape)
         return _marked(restored, shape, self._chosen_otherwise(wanted, restored, value, shape))
+
+    def restore_by_names(self, value: JSON, shape: Shape) -> object:
+        """Return a value with the classes in its `library`. Raises `ValueError` if one of them isn't imported."""
+        kinds: list[Any] = [getattr(sys.modules.get(module), name, None) for module, name in shape["library"]]
+        if not all(isinstance(kind, type) and stored_fields(kind) is not None for kind in kinds):
+            raise ValueError("a class of the stored value isn't imported")
+        return _marked(self._with_objects(tuple(kinds), value, shape), shape)
 
     def _with_classes(self, wanted: object, value: JSON, shape: Shape) -> object:
         if "has_classes" in shape and _has_as_is(shape):
@@ -378,6 +388,13 @@ def cut_loss(restored: object, shape: Shape) -> Loss | None:
             )
             return Loss(given, base, text)
     return None
+
+
+def library_classes(value: object, shape: Shape, own_package: str) -> Shape:
+    """Return the key `library` for a value whose outermost objects are all of libraries, as the replies of SDKs are."""
+    objects = [each for each, _ in _outermost(value, shape)]
+    names = sorted({(type(each).__module__, type(each).__name__) for each in objects})
+    return {"library": names} if names and all(is_of_library(each, own_package) for each in objects) else {}
 
 
 def has_ignored_keys(restored: object, stored: JSON, shape: Shape) -> bool:

@@ -406,8 +406,8 @@ class Execution:
         fill = scope.first_defaults
         try:
             function = self._workflow.with_arguments(agent, arguments, fill=fill)
-        except Invalid as error:
-            await refuse(scope, error)
+        except Invalid as unfit:
+            await refuse(scope, unfit)
         with scope.entered(), self.control.direct_model_calls.watching():
             code = self._code.start(function)
         self.cancellation.start()

@@ -219,10 +219,12 @@ def test_any_other_result_is_stored_and_then_refused(annotation: Any, value: obj
     assert "hunter2" not in str(raised.value) + repr(stored.shape)
 
 
-def test_the_reply_of_an_sdk_may_lose_what_it_keeps_beside_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("annotation", [Any, dict[str, list[Hiding]]], ids=["unannotated", "annotated"])
+def test_the_reply_of_an_sdk_comes_back_with_its_data(monkeypatch: pytest.MonkeyPatch, annotation: object) -> None:
     monkeypatch.setattr(own_objects, "_LIBRARIES", (__file__,))
-    types, reply = Types(len, **{"return": Hiding}), Hiding(details={"a": 1}, discount=30).blocked()
-    assert types.convert("return", types.result_json(reply)).details == {"a": 1}
+    types, reply = Types(len, **{"return": annotation}), Hiding(details={"a": 1}, discount=30).blocked()
+    back: Any = types.convert("return", decode_result(encode_result(types.result_json({"replies": [reply]}))))
+    assert back["replies"][0].details == {"a": 1}
 
 
 def test_each_annotation_is_resolved_by_itself() -> None:
