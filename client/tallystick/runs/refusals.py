@@ -27,8 +27,8 @@ async def refuse(scope: Scope, error: TallystickError) -> NoReturn:
 
 def refusal(scope: Scope, error: TallystickError) -> BaseException:
     """Do the same in code that can't await, on any thread. Return what the caller has to raise."""
-    run = scope.run
-    if run.execution is None or not _must_hold(scope, error):
+    run, control = scope.run, scope.run.replay.control
+    if control is None or not _must_hold(scope, error):
         return error
     with outside_runs():
         if running_loop() is not run.loop:
@@ -36,7 +36,7 @@ def refusal(scope: Scope, error: TallystickError) -> BaseException:
         # It begins at once, so that the code can make no further call while it unwinds.
         holding = asyncio.Task(refuse(scope, error), loop=run.loop, eager_start=True)
     holding.add_done_callback(lambda task: task.cancelled() or task.exception())
-    return run.execution.suspension.unwinding()
+    return control.unwinding()
 
 
 def _must_hold(scope: Scope, error: TallystickError) -> bool:

@@ -167,6 +167,9 @@ class Control(Protocol):
     async def check_not_over(self) -> None:
         """Raise `Suspended` if the execution is over."""
 
+    def unwinding(self) -> BaseException:
+        """Return what code raises that has begun a hold, and can't await the suspension."""
+
     def is_cut(self, call: Call) -> bool:
         """Return whether the code itself has cancelled a call that ends with `CancelledError`."""
 

@@ -24,7 +24,7 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.abandoned_threads import AbandonedThreads
 from tallystick.workflows.call_order import CallOrder
 from tallystick.workflows.cancellation import Cancellation, is_cancel
-from tallystick.workflows.code import Code
+from tallystick.workflows.code import Code, suspended
 from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.direct_model_calls import DirectModelCalls
@@ -263,6 +263,9 @@ class WorkflowControl:
 
     async def check_not_over(self) -> None:
         await self._suspension.check_not_over()
+
+    def unwinding(self) -> BaseException:
+        return suspended()
 
     def is_cut(self, call: Call) -> bool:
         return not self._suspension.over.done() and self._cancellation.is_cut(call)

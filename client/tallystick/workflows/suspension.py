@@ -246,10 +246,6 @@ class Suspension:
         await asyncio.wait([self.over])
         return suspended()
 
-    def unwinding(self) -> Suspended:
-        """Return what code raises that has begun a hold, and can't await the suspension."""
-        return suspended()
-
     async def check_not_held(self, scope: Scope) -> None:
         """Let code that has got around a held call, as by a timeout, neither make another call nor end."""
         if scope in self._on_hold:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Final, cast
+from typing import Final
 
 from tallystick.errors import Invalid
 
@@ -40,7 +40,7 @@ def next_time_unix_ms(cron: str, timezone: str, after_unix_ms: int) -> int:
         # cronsim follows the changes of the clocks only with five fields, so the seconds are added afterwards.
         seconds = sorted(CronSim(f"{fields.pop(0)} * * * * *", _EPOCH).seconds) if len(fields) == 6 else [0]
         minutes = CronSim(" ".join(fields), datetime.fromtimestamp(after_unix_ms // 1000 - 60, zone))
-        times = (round(minute.timestamp() + cast("int", second)) * 1000 for minute in minutes for second in seconds)
+        times = (int(minute.timestamp() + second) * 1000 for minute in minutes for second in seconds)
         # In the hour that a change of the clocks repeats, the first time can be in the past.
         return next(unix_ms for unix_ms in times if unix_ms > after_unix_ms)
     except (CronSimError, StopIteration, ValueError, OverflowError) as error:
