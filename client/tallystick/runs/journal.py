@@ -19,6 +19,7 @@ Whether a call may proceed follows from the stored calls alone. `rest.py` only d
 from __future__ import annotations
 
 import asyncio
+import bisect
 import heapq
 import itertools
 import math
@@ -412,7 +413,9 @@ class Journal:
         may_be_cut = any((stored := self._history.find(each.name)) and stored.is_old for each in calls)
         # A loop under a time limit gets further in a replay, whose calls take no time.
         may_be_cut |= any(
-            self._history.has_label(each.label) and not self._history.unasked(scope, each.label) for each in calls
+            self._history.has_label(each.label) and not self._history.unasked(scope, each.label)
+            for each in calls
+            if not each.has_outcome
         )
         patience_s = rest.patience_s(scope, survey, calls, expects_cut=bool(cuts_s), may_be_cut=may_be_cut)
         return patience_s + max(cuts_s, default=0)
@@ -482,7 +485,15 @@ class Journal:
         if (note := self._cut_of(call.name)) is None and (is_made or is_delayed):
             note = self._notes.add(CUT, digest_of(call.name), {**call.record, "after_s": round(after_s, 3)})
             self.call_has_failed(call, note)
+        elif not (note or call.is_admitted) and (stored := self._history.find(call.name)) and not stored.is_old:
+            self._require_again(scope, stored)
         scope.last_cuts += filter(None, [note])
+
+    def _require_again(self, scope: Scope, stored: StoredCall) -> None:
+        """Only this replay's own wait has let a time limit end, so the code must not begin its fallback."""
+        scope.asked.discard(stored.id)
+        bisect.insort(self.cursor(scope).required, stored, key=lambda each: -each.seq)
+        self.advance(scope)
 
     def note_open(self, calls: Iterable[Call]) -> None:
         """Note the waits among some calls in progress, since most waits store nothing until they end."""

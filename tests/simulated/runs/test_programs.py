@@ -116,3 +116,9 @@ def test_a_cut_call_is_not_made_again_if_its_fallback_is_a_task_group():
 @pytest.mark.parametrize("seed", [730329, 730804])
 def test_a_cut_is_remembered_if_it_comes_while_the_call_waits_for_the_history(seed):
     passes(seed, ["patched"])
+
+
+@pytest.mark.slow
+def test_a_finished_call_under_a_time_limit_does_not_put_off_the_answer_of_a_patch():
+    timed = ("wait_for", ["keyed"], ["retried", "plain"])
+    passes(4, ["patched"], block_of(("semaphore", [timed], ["ask_with_timeout"], ["ask"])))

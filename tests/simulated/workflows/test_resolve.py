@@ -140,3 +140,30 @@ async def test_the_caller_of_a_held_run_gets_the_fields_of_its_hold(cluster, cli
         await client.agent("a").run(changing)
     facts = raised.value.metadata
     assert (facts["run"], facts["code"], facts["arguments"]) == (info.id, "changed_arguments", "amount")
+
+
+@simulated()
+async def test_a_slow_replay_does_not_begin_the_fallback_of_a_call_that_has_finished(cluster, client):
+    @tallystick.step(name="resolve.slow")
+    async def slow():
+        await asyncio.sleep(0.2)
+
+    def body_with(delay_s):
+        async def timed():
+            try:
+                await asyncio.wait_for(slow(), 1)
+            except TimeoutError:
+                await note("fallback")
+
+        async def beside():
+            await asyncio.sleep(delay_s)
+            await pay("o1", 5)
+
+        return lambda _agent: asyncio.gather(timed(), beside())
+
+    run, info = await held(client, body_with(0.1), body_with(3))
+    assert (info.divergence.stored_call, happened) == ("resolve.slow", [("pay", "o1", 5)])
+    code.body = body_with(0.1)
+    await run.retry()
+    await result_of(client, run)
+    assert happened == [("pay", "o1", 5)]
