@@ -25,7 +25,7 @@ The other modules, from the program down to the nodes:
     continuing it   identity (stored names), counts, labels, origin, history, lasting, named_steps, notes,
                     recorded_arguments, earlier_releases
     after an error  stored_errors, error_classes, tracebacks, retries/
-    changed code    matching, former_calls, rest, divergence, decisions, lost_changes
+    changed code    matching, former_calls, rest, divergence, decisions
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn
 """

@@ -61,7 +61,6 @@ from tallystick.runs.lasting import OnceOrders, is_mark_of, marking
 from tallystick.runs.limits.spare_threads import collecting_jobs
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
-from tallystick.runs.lost_changes import LostChanges
 from tallystick.runs.matching import Matching
 from tallystick.runs.notes import BEGUN, CHILD_BEGUN, COUNTED, CUT, FAILURE, KEYED, Note, Notes
 from tallystick.runs.origin import Origin, arguments_text
@@ -221,7 +220,6 @@ class Replay:
         self.matching: Final = Matching(run, self.stored, self.journal.decisions)
         self.lost_tasks: Final = LostTasks(self.stored, self.notes)
         self.stored_path: Callable[[str], str] = str
-        self.lost_changes: Final = LostChanges(self)
         self.keys: Final = EffectKeys(self)
         self.swappable: Final = SwappableCalls()
         self.retries = 0
