@@ -37,7 +37,9 @@ class TestCutCalls(CutCalls):
             return {"messages": [reply]}
 
         graph = StateGraph(MessagesState).add_node(think).set_entry_point("think").compile()
-        await run_graph(agent, graph, {"messages": [("user", "go")]}, **options)
+        await run_graph(
+            agent, graph, {"messages": [("user", "go")]}, {"configurable": {"thread_id": agent.name}}, **options
+        )
 
     @pytest.mark.parametrize("is_suspended", [False, True])
     def test_a_task_that_runs_again_after_a_complete_call_gives_no_warning(self, is_suspended):
