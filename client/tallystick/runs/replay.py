@@ -366,8 +366,6 @@ class Replay:
         if call.does_work:
             call.work_numbers = tuple(around.failures.count_work() for around in scope.chain)
         await self.keys.call_proceeds(call)
-        if self.is_replay and not (call.has_outcome or call.was_begun) and self.is_effect(call):
-            await self.lost_changes.check_effect(call)
         if call.step and call.step.step.on_admitted:
             call.step.step.on_admitted()
         if self.has_races:
