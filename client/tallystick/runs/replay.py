@@ -35,7 +35,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._model.log import Operation
-from tallystick.errors import TallystickError
+from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.call import Call
 from tallystick.runs.error_classes import local_error_classes
@@ -72,6 +72,7 @@ from tallystick.runs.races.contestants import (
     record_effect,
     record_new_call,
 )
+from tallystick.runs.refusals import refuse
 from tallystick.runs.retries.after_error import AfterError
 from tallystick.runs.retries.effect_keys import EffectKeys
 from tallystick.runs.retries.failed_calls import (
@@ -644,7 +645,12 @@ class Replay:
             if self.reads_key(call.label):
                 await self._store_key_reader(call.label)
             if has_state:
-                changes = state.operations(self.guard)
+                try:
+                    changes = state.operations(self.guard)
+                except Invalid as error:
+                    if error.reason is Reason.VALUE_LOST:
+                        await refuse(inner, error)
+                    raise
             self.storing(call)
             return result
 

@@ -162,6 +162,7 @@ MISTAKES = {
     "argument": (Reason.CHANGE_LOST, lambda: add_shipping([100])),
     "argument that identifies nothing": (Reason.CHANGE_LOST, lambda: add_reply([])),
     "object": (Reason.CHANGE_LOST, lambda: Customer("ann").order()),
+    "state": (Reason.VALUE_LOST, keep_price),
     "result": (Reason.VALUE_LOST, lambda: echo(Quote(5))),
     "two objects": (Reason.AMBIGUOUS_CALL, lambda: in_turn(Customer("ann").balance, Customer("bob").balance)),
     "two objects once": (
