@@ -205,7 +205,7 @@ def test_a_state_of_the_largest_size_is_shown_compared_and_edited_in_parts(tab, 
     page = tab.open(log_path(client.namespace, "large"))
     point = point_of(page)
     point.get_by_text("part15:").click()
-    expect(point).to_contain_text("Show more (994 left)")
+    expect(point).to_contain_text("items 1,000 to 1,043")
     show(page, "Difference")
     expect(point).to_contain_text("From seq 15 to seq 16")
     show(page, "Writers")

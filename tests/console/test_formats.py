@@ -8,13 +8,13 @@ import pytest
 from tallystick import EndpointStatus, Role, Unavailable
 from tallystick_node.console import formats, limits
 from tallystick_node.console.overview import Rates, node_problems, node_rows
-from tallystick_node.console.widgets import ValueRows, texts_to_compare
+from tallystick_node.console.widgets import ValueRows, changed_passages
 
 
 @pytest.mark.parametrize(
     ("value", "shown"),
     [
-        ("a\u202eb\u200b\n", '"a\\u202eb\\u200b\\n"'),
+        ("a\u202eb\u200c\xa0\x9b\ud800\n", '"a\\u202eb\u200c\xa0\\x9b\\ud800\\n"'),
         ({"n": 2**63 - 1, "x": [1.0, True, None]}, '{"n": 9223372036854775807, "x": [1.0, true, null]}'),
         (b"\x00a", "2 bytes: b'\\x00a'"),
         ({"$payload": "ab" * 32, "size_bytes": 1536}, "payload abababababab, 1.5 KiB"),
@@ -33,29 +33,49 @@ def test_ages_have_their_largest_unit():
     assert ages == ["in 2 min", "just now", "59 s ago", "1 min ago", "2 h ago", "1 d ago"]
 
 
-def test_long_strings_are_shown_where_they_differ():
-    before, after = texts_to_compare("x" * 5000 + "old" + "y" * 5000, "x" * 5000 + "new" + "y" * 5000)
-    assert "xoldy" in before and "xnewy" in after and len(before) < 700
+SHARED = " ".join(f"word{number}" for number in range(1000))
 
 
-def test_a_tree_has_only_open_parts_and_keeps_them_open():
-    tree, value = ValueRows(open_levels=2), {"items": list(range(10**6))}
-    (items,) = tree.rows(value)
-    assert (len(items["children"]), tree.open_ids) == (1, [])
-    tree.set_open([items["id"]])
-    more = tree.rows(value)[0]["children"][-1]
-    assert more["text"] == f"Show more ({10**6 - limits.VALUE_CHILDREN:,} left)"
-    tree.set_open([items["id"], more["id"]])
-    assert len(tree.rows({"added": 1, **value})[1]["children"]) == 2 * limits.VALUE_CHILDREN + 1
+@pytest.mark.parametrize(
+    ("before", "after", "removed", "added"),
+    [
+        ("x" * 5000 + "old" + "y" * 5000, "x" * 5000 + "new" + "y" * 5000, ["xoldy"], ["xnewy"]),
+        (f"Ann {SHARED} yes", f"Bob {SHARED} no", ["Ann w", "9 yes"], ["Bob w", "9 no"]),
+        (f"Ann {SHARED}", f"Bob {SHARED} and more", ["Ann w"], ["Bob w", "9 and more"]),
+        (f"{SHARED} x {SHARED} y", f"Dear Bob, {SHARED} {SHARED}", ["9 x w", "9 y"], ["Dear Bob, w"]),
+        (SHARED, f"{SHARED}!", [], ["999!"]),
+    ],
+    ids=range(5),
+)
+def test_long_strings_are_shown_wherever_they_differ(before, after, removed, added):
+    for shown, changes in zip(changed_passages(before, after), (removed, added), strict=True):
+        assert all(each in shown for each in changes) and len(shown) < 400, shown
 
 
-def test_a_tree_has_a_limit_of_rows():
-    def number_of(rows):
-        return sum(1 + number_of(row.get("children", [])) for row in rows)
+def every_row(rows):
+    return [each for row in rows for each in (row, *every_row(row.get("children", [])))]
 
+
+@pytest.mark.parametrize(
+    ("value", "end"),
+    [(list(range(10**6)), "999999"), ({f"k{n}": n for n in range(51)}, "50"), ("x" * 10**7 + "end", "end")],
+    ids=("list", "object", "text"),
+)
+def test_a_tree_has_only_open_parts_leads_to_the_end_and_stays_open(value, end):
+    tree = ValueRows(open_levels=2)
+    (row,) = tree.rows({"part": value})
+    assert (len(row["children"]), tree.open_ids) == (1, [])
+    while "children" in row:
+        tree.set_open([*tree.open_ids, row["id"]])
+        rows = every_row(tree.rows({"added": 1, "part": value}))
+        row = next(each for each in reversed(rows) if not each["id"].endswith("."))
+    assert row["text"].endswith(end) and len({each["id"] for each in rows}) == len(rows) < 600
+
+
+def test_a_tree_unfolds_by_itself_only_up_to_a_limit_and_hides_no_key():
     rows = ValueRows(open_levels=5).rows([[[list(range(12))] * 12] * 12] * 12)
-    assert limits.VALUE_ROWS < number_of(rows) < limits.VALUE_ROWS + 5
-    assert "at most" in rows[-1]["text"]
+    assert len(rows) == 12
+    assert sum(not row["id"].endswith(".") for row in every_row(rows)) <= limits.VALUE_ROWS
 
 
 @pytest.fixture

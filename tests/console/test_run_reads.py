@@ -205,8 +205,7 @@ def test_errors_that_differ_only_in_numbers_and_ids_are_of_one_kind():
     assert kind_of("KeyError: 'a'") != kind_of("KeyError: 'b'")
 
 
-def test_output_drops_the_text_of_a_repeated_step_and_keeps_only_its_end(monkeypatch):
-    monkeypatch.setattr(limits, "OUTPUT_CHARS", 10)
+def test_output_drops_the_text_of_a_repeated_step():
     output = Output()
 
     def add(kind, step, value=b""):
@@ -214,10 +213,18 @@ def test_output_drops_the_text_of_a_repeated_step_and_keeps_only_its_end(monkeyp
         return output.text
 
     add("VALUE", "a", b'"one"'), add("VALUE", "b", b"[2]"), add("USAGE", "a", b'{"n": 1}')
-    assert add("VALUE", "a", b'"!"') == "one!\n\n[2]"
+    assert add("VALUE", "a", b'"!"') == "one\n\n[2]\n\n!"
     assert add("RESET", "a") == "[2]"
     add("USAGE", "a", b'{"n": 2}')
-    assert (add("VALUE", "a", b'"0123456789ab"'), output.usage) == ("…23456789ab", {"a": {"n": 3}})
+    assert (add("VALUE", "a", b'"0123456789ab"'), output.usage) == ("[2]\n\n0123456789ab", {"a": {"n": 3}})
+
+
+@pytest.mark.parametrize(("steps", "shown"), [("aba", "1 2 3"), ("abab", "13 24"), ("abcbca", "1 24 35 6")])
+def test_output_keeps_its_order_unless_steps_take_turns(steps, shown):
+    output = Output()
+    for number, step in enumerate(steps, 1):
+        output.add(workflow_pb2.OutputEvent(kind="OUTPUT_KIND_VALUE", step=step, attempt=1, value=b'"%d"' % number))
+    assert output.text.split() == shown.split()
 
 
 def test_output_keeps_the_text_of_a_workflow_around_that_of_its_step():

@@ -11,8 +11,14 @@ THREADS: Final = "langgraph/"
 """The default prefix of the agents that hold threads."""
 
 _OWNER: Final = "owner-"
+_THREAD_CHARS: Final = 72
 _UNCUT_CHARS: Final = 38
 """The name of a thread keeps so many characters of its quoted id, however long that is."""
+
+
+def prefix_of_thread(prefix: str, thread_id: str) -> str:
+    """Return the prefix of all agents of a thread whose saver has this prefix."""
+    return f"{prefix}{quote(thread_id, max_chars=_THREAD_CHARS)}/"
 
 
 def prefix_of_threads(agent: str) -> str:

@@ -1,20 +1,22 @@
-"""Stored text, values, times and errors as text for people. All results have a bounded length."""
+"""Stored text, values, times and errors as text for people. `widgets.Text` shows those that may be long."""
 
 from __future__ import annotations
 
 import itertools
 import json
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
 from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, StopReason, TallystickError
-from tallystick._util.printable import printable
 from tallystick._util.printable import size as size
 from tallystick_node.console import limits
 
 _RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")
+_ESCAPED: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Controls other than tab and newline, the marks that change the direction of text, and lone surrogates."""
 _AGE_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 
 STOP_REASONS: Final = {
@@ -27,8 +29,8 @@ STOP_REASONS: Final = {
 
 
 def visible(text: str, max_chars: int = limits.TEXT_CHARS) -> str:
-    """Return the start of a text, with control and bidi characters as escapes. Newlines stay."""
-    start = printable(text[:max_chars])
+    """Return the start of a text, with control and bidi characters as escapes. Newlines and tabs stay."""
+    start = _ESCAPED.sub(lambda found: found[0].encode("unicode_escape").decode(), text[:max_chars])
     return start if len(text) <= max_chars else f"{start}… ({len(text):,} characters)"
 
 
@@ -45,6 +47,11 @@ def brief(value: JSON, max_chars: int = limits.LINE_CHARS) -> str:
         if len(text) > max_chars:
             return f"{text[:max_chars]}…"
     return text
+
+
+def whole(value: JSON) -> str:
+    """Return all of a value in the form of `brief`."""
+    return "".join(_pieces(value, sys.maxsize))
 
 
 def payload_of(value: JSON) -> PayloadRef | None:
@@ -99,10 +106,8 @@ def sentence(words: str) -> str:
 
 
 def arguments(args: Sequence[JSON], named: Mapping[str, JSON]) -> str:
-    """Return the start of the arguments of a call, as in its code."""
-    given = [("", each) for each in args] + [(f"{line(name)}=", each) for name, each in named.items()]
-    words = ", ".join(name + brief(each, limits.TEXT_CHARS) for name, each in given[: limits.VALUE_CHILDREN])
-    return line(words, limits.TEXT_CHARS)
+    """Return the arguments of a call, as in its code."""
+    return ", ".join([*map(whole, args), *(f"{line(name)}={whole(each)}" for name, each in named.items())])
 
 
 def amount(number: float) -> str:

@@ -47,7 +47,7 @@ RUN_STEPS: Final = 50
 """Steps of one run that are shown: the newest, and as many earlier ones without a result. Also its children."""
 
 OUTPUT_CHARS: Final = 8000
-"""Characters shown of the output of a run: the last."""
+"""Characters shown at first of the output of a run: the last."""
 
 CONVERSATION_MESSAGES: Final = 100
 """The newest messages of a conversation that the agent page shows."""
@@ -77,16 +77,25 @@ LINE_CHARS: Final = 200
 """Characters shown of a text or value in a row."""
 
 TEXT_CHARS: Final = 2000
-"""Characters shown of a string in a value."""
+"""Characters shown at first of a text or a value."""
+
+PAGE_CHARS: Final = 50_000
+"""Characters in a page of a text that is shown in full."""
+
+COMPARED_CHARS: Final = 50_000
+"""Distance between the first and the last change of a text up to which unchanged passages are left out."""
 
 VALUE_CHILDREN: Final = 50
-"""Members of an object or list that are shown at first, and added by each "more"."""
+"""Members of an object or list that are shown at first. The others are in at most as many ranges, which unfold."""
 
 VALUE_ROWS: Final = 1000
-"""Rows shown of one value."""
+"""Rows of one value up to which its parts unfold by themselves."""
 
 DIFFERENCE_ROWS: Final = 100
-"""Changes shown of a difference."""
+"""Changes in a page of a difference. Those within one list count as one."""
+
+LIST_CHANGES: Final = 10
+"""Changes within one list in a page."""
 
 PAUSES: Final = 32
 """Agents that one console keeps paused at once."""

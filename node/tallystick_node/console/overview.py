@@ -31,6 +31,7 @@ from tallystick_node.console.actions import answer_button
 from tallystick_node.console.clients import first_items
 from tallystick_node.console.formats import STOP_REASONS, ago, clock, count, holder, line, size
 from tallystick_node.console.overview_runs import Fleet, draw_schedules
+from tallystick_node.console.standing import Standing, read_standings
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import (
     JsonValue,
@@ -172,7 +173,8 @@ class _QuestionsCard:
         asked = [each for each in found if not is_hold(each.id)]  # Held runs have a tile of their own.
         questions = list({each.key: each for each in found[: limits.QUESTIONS] + asked[: limits.QUESTIONS]}.values())
         has_more = has_unread or len(questions) < len(found)
-        self._rows.show({question.key: question for question in questions})
+        standings = await read_standings(self._view, questions)
+        self._rows.show({each[0].key: each for each in zip(questions, standings, strict=True)})
         self._ages = {question.key: self._ages[question.key] for question in questions}
         for question in questions:
             self._show_age(question)
@@ -186,7 +188,8 @@ class _QuestionsCard:
         self._tile.show(len(asked), remark, "warn", has_more=has_unread)
         self._card.classes(**{"add" if questions else "remove": "ts-asks"})
 
-    def _draw(self, question: Question) -> None:
+    def _draw(self, row: tuple[Question, Standing]) -> None:
+        question, standing = row
         with ui.element().classes("ts-question"):
             with ui.element().classes("col"):
                 with ui.element().classes("ts-row"):
@@ -196,6 +199,8 @@ class _QuestionsCard:
                     text(question.value, max_chars=limits.QUESTION_CHARS)
                 else:
                     JsonValue(question.value, open_levels=0)
+                if standing.words:
+                    text(standing.words).classes("ts-small ts-warn")
             if not self._view.read_only:
                 answer_button(self._view, question)
 

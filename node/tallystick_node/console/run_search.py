@@ -12,10 +12,9 @@ from typing import Final, NamedTuple
 
 from tallystick import Client, RunInfo, RunStatus
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.values import run_info
 from tallystick_node.console import limits
 from tallystick_node.console.rights import narrowed
-from tallystick_node.console.workflows import Listing, error_text, prefix_and_agent, store_of
+from tallystick_node.console.workflows import Listing, error_text, info_of, prefix_and_agent, store_of
 
 _UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _WORD: Final = re.compile(
@@ -27,7 +26,7 @@ STATUSES: Final = (*map(str, RunStatus), "held", _READY)
 
 
 class Filters(NamedTuple):
-    """The filters of `tallystick run list`, as a person has typed them."""
+    """The filters of `tallystick run list`, as a person has typed them. `group` is a result of `kind_of`."""
 
     status: str = ""
     since: str = ""
@@ -36,6 +35,7 @@ class Filters(NamedTuple):
     agent: str = ""
     prefix: str = ""
     error: str = ""
+    group: str = ""
 
 
 class RunSearch:
@@ -59,7 +59,7 @@ class RunSearch:
     async def _add(
         self, found: Listing, filters: Filters, pattern: str, limit: int, known: dict[tuple[int, int], str]
     ) -> None:
-        status = filters.status or ("failed" if filters.error else None)
+        status = filters.status or ("failed" if filters.error or filters.group else None)
         statuses = ("queued", "waiting") if status == _READY else status
         period, pages_left = (parse_time(filters.since), parse_time(filters.until)), limits.RUN_PAGES
         async with aclosing(
@@ -68,10 +68,11 @@ class RunSearch:
             async for page in pages:
                 await self._read_errors(page.runs, known)
                 for run in page.runs:
-                    info = run_info(run, page.now_unix_ms, is_paused=page.is_paused)
+                    info = info_of(run, page.now_unix_ms, is_paused=page.is_paused)
                     error = self._errors.get((run.number, run.retries), "")
                     fits = {"held": info.is_held, _READY: 0 < run.ready_unix_ms <= page.now_unix_ms}
-                    if fits.get(filters.status, True) and (filters.error in error or filters.error == kind_of(error)):
+                    has_error = filters.error in error and (not filters.group or filters.group == kind_of(error))
+                    if fits.get(filters.status, True) and has_error:
                         found.runs.append(replace(info, error=error) if error else info)
                 if not (pages_left := pages_left - 1) or len(found.runs) >= limit:
                     found.has_more |= bool(page.next_below)

@@ -15,7 +15,7 @@ from tallystick_node.console.rights import narrowed
 from tallystick_node.console.run_search import STATUSES, Filters, RunSearch, failure_groups, parse_time
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import KeyedRows, card, link, muted, paged_rows, status_tag, text, title
-from tallystick_node.console.workflows import Listing
+from tallystick_node.console.workflows import Listing, status_of
 
 _FIELDS: Final = {
     "since": ("Since", "e.g. 1h or 7d"),
@@ -24,6 +24,7 @@ _FIELDS: Final = {
     "agent": ("Agent", "any"),
     "prefix": ("Agent begins with", "anything"),
     "error": ("Error contains", "anything"),
+    "group": ("Error group", "any"),
 }
 """The label and the placeholder of each field."""
 
@@ -83,12 +84,12 @@ class RunsPage:
     def _draw_run(self, run: RunInfo) -> None:
         with ui.element().classes("ts-row ts-close"):
             link(run.agent, paths.agent_path(self._view.namespace, run.agent, run=run.id))
-            status_tag("held" if run.is_held else run.status)
+            status_tag(status := status_of(run))
             text(formats.line(run.workflow))
             muted(formats.usage(run.usage)).classes("ts-small")
             muted(formats.clock(run.ended or run.created)).classes("ts-small ts-at-end")
         why = run.error or formats.sentence(run.detail)
-        if run.questions:
+        if run.questions and status != "cancelling":
             why = "The code differs from its history." if run.is_held else "It waits for a person's answer."
         if why:
             text(formats.line(why)).classes("ts-small " + ("ts-bad" if run.error else "ts-muted"))
@@ -113,7 +114,7 @@ class FailuresCard:
         """Show the failures among these runs. `writable` has the patterns of the agents that may be retried."""
         groups, self._writable = list(failure_groups(found.runs).items()), writable
         path = partial(paths.runs_path, self._view.namespace, **filters._replace(status="failed")._asdict())
-        self._groups.show({kind: (path(error=kind), runs) for kind, runs in groups[: self._size]})
+        self._groups.show({kind: (path(group=kind), runs) for kind, runs in groups[: self._size]})
         failed = [run for run in found.runs if run.error]
         words = f"{formats.count(len(failed), 'failed run')} in {formats.count(len(groups), 'group')}"
         words += ", and older runs were not searched" * found.has_more

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import hashlib
 import itertools
 import math
+import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Literal
 
@@ -14,6 +16,7 @@ from nicegui.elements.mixins.text_element import TextElement
 
 from tallystick import JSON, TallystickError
 from tallystick.history import StateChange
+from tallystick.history.diff import unmatched
 from tallystick_node.console import formats, limits
 from tallystick_node.console.formats import explain, visible
 
@@ -21,7 +24,9 @@ Tone = Literal["", "good", "warn", "bad", "busy"]
 
 TONES: Final[Mapping[str, Tone]] = {
     **dict.fromkeys(("running", "working"), "busy"),
-    **dict.fromkeys(("waiting", "held", "paused", "unfinished", "interrupted", "outcome unknown"), "warn"),
+    **dict.fromkeys(
+        ("waiting", "held", "cancelling", "paused", "unfinished", "interrupted", "outcome unknown"), "warn"
+    ),
     **dict.fromkeys(("failed", "stopped"), "bad"),
     "done": "good",
 }
@@ -30,6 +35,8 @@ TONES: Final[Mapping[str, Tone]] = {
 
 _VALUE_CHARS: Final = 600
 _LEAD_CHARS: Final = 40
+_WORD: Final = re.compile(r"\w{1,40}\s?|.", re.DOTALL)
+_INDEX: Final = re.compile(r"/[0-9]+(?=/|$)")
 
 _ROW: Final = """
 <div class="ts-text ts-mono"><span v-if="props.node.name" class="ts-key"><bdi>{{ props.node.name }}</bdi>: </span><bdi
@@ -37,16 +44,64 @@ _ROW: Final = """
 """
 
 Row = dict[str, Any]
-MORE: Final = "+"
-"""Ends the id of the row that stands for further members of its parent."""
+type _Parts = dict[str, JSON] | list[JSON] | str
 
 _OPEN_AT_FIRST: Final = 12
 _PREVIEW_CHARS: Final = 80
+_NOUNS: Final[Mapping[type, str]] = {dict: "key", list: "item", str: "character"}
 
 
-def text(stored: str, *, max_chars: int = limits.TEXT_CHARS, mono: bool = False) -> ui.label:
-    """Draw any text: bounded, wrapped, and with control characters as escapes."""
-    return ui.label(formats.visible(stored, max_chars)).classes("ts-text ts-mono" if mono else "ts-text")
+class Text(ui.label):
+    """Any text, wrapped and with control characters as escapes. Of a long one, a button shows the rest, in pages.
+
+    Args:
+        max_chars: the characters that are shown at first.
+        at_end: show the end at first, as for output.
+    """
+
+    def __init__(self, max_chars: int = limits.TEXT_CHARS, *, at_end: bool = False) -> None:
+        super().__init__()
+        self.classes("ts-text")
+        self._max_chars, self._at_end = max_chars, at_end
+        self._whole: Callable[[], str] = str
+        self._button: ui.button | None = None
+        self._pages: Pages[str] | None = None
+
+    def show(self, stored: str, whole: Callable[[], str] | None = None) -> Text:
+        """Show another text. If it is costly to make, pass more than `max_chars` of it, and a function for all."""
+        self._whole, is_long = whole or (lambda: stored), len(stored) > self._max_chars
+        if self._pages is not None:
+            self._pages.set(self._whole())
+            return self
+        part = f"…{stored[-self._max_chars :]}" if self._at_end else f"{stored[: self._max_chars]}…"
+        self._draw(part if is_long else stored)
+        if is_long and self._button is None:
+            with self:
+                self._button = ui.button(on_click=self._unfold).props("flat dense").classes("ts-rest")
+        if self._button is not None:
+            self._button.text = "Show all" if whole else f"Show all {len(stored):,} characters"
+            self._button.visible = is_long
+        return self
+
+    def _unfold(self) -> None:
+        with self.clear().props("tabindex=-1"):
+            self._pages = Pages("the text", limits.PAGE_CHARS, self._draw)
+        self._pages.set(self._whole())
+        self.run_method("focus", {"preventScroll": True})  # The button that had the focus is gone.
+
+    def _draw(self, part: Sequence[str]) -> None:
+        self.text = visible(str(part), len(part))
+
+
+def text(stored: str, *, max_chars: int = limits.TEXT_CHARS, mono: bool = False) -> Text:
+    """Draw any text."""
+    return Text(max_chars).show(stored).classes("ts-mono" if mono else "")
+
+
+def value_line(value: JSON, lead: str = "", max_chars: int = limits.LINE_CHARS) -> Text:
+    """Draw any value like JSON, after a few words."""
+    drawn = Text(len(lead) + max_chars).classes("ts-mono")
+    return drawn.show(lead + formats.brief(value, max_chars), lambda: lead + formats.whole(value))
 
 
 def muted(words: str) -> ui.label:
@@ -69,10 +124,17 @@ def status_tag(status: str) -> ui.label:
     return tag(status, TONES.get(status, ""))
 
 
-def folded(summary: str, max_chars: int = limits.LINE_CHARS) -> ui.element:
-    """Draw a line that a click unfolds, for `with`. With the class `ts-clamped`, it is the line itself that unfolds."""
+def folded(summary: str) -> ui.element:
+    """Draw a line that a click unfolds, for `with`."""
     with ui.element("details").classes("ts-folded") as details:
-        TextElement(tag="summary", text=formats.line(summary, max_chars)).classes("ts-text")
+        TextElement(tag="summary", text=formats.line(summary)).classes("ts-text")
+    return details
+
+
+def clamped(stored: str) -> ui.element:
+    """Draw any text in one line, until a click unfolds it."""
+    with ui.element("details").classes("ts-folded ts-clamped") as details, ui.element("summary"):
+        text(stored, mono=True)
     return details
 
 
@@ -212,32 +274,79 @@ def paged_rows[T](what: str, size: int, draw: Callable[[T], object]) -> Pages[T]
 
 def difference(changes: Sequence[StateChange]) -> ui.element:
     """Draw the changes of `tallystick.history.diff(before, after)`: each path with its old and new value."""
+    # Each list has pages of its own, so that one which has grown hides no other change.
+    groups = [[*group] for _, group in itertools.groupby(changes, lambda each: _INDEX.split(each.path, 1)[0])]
     with ui.element().classes("ts-difference") as box:
-        for change in changes[: limits.DIFFERENCE_ROWS]:
-            before, after = texts_to_compare(change.before, change.after)
-            with ui.element().classes("ts-change"):
-                text(formats.line(change.path) or "the whole state", mono=True).classes("ts-muted")
-                if change.op != "add":
-                    text(f"− {before}", mono=True).classes("ts-removed")  # noqa: RUF001
-                if change.op != "remove":
-                    text(f"+ {after}", mono=True).classes("ts-added")
-        if len(changes) > limits.DIFFERENCE_ROWS:
-            muted(f"And {formats.count(len(changes) - limits.DIFFERENCE_ROWS, 'more change')}.")
-        if not changes:
-            muted("No difference.")
+        if len(changes) > limits.LIST_CHANGES or not changes:
+            muted(formats.count(len(changes), "change") if changes else "No difference.")
+        _in_pages("the difference", groups, limits.DIFFERENCE_ROWS, _draw_changes)
     return box
 
 
-def texts_to_compare(before: JSON, after: JSON) -> tuple[str, str]:
-    """Return both values as text. Long strings begin shortly before their first difference."""
-    mark = ""
+def _in_pages[T](what: str, items: Sequence[T], size: int, draw: Callable[[T], object]) -> None:
+    def show(page: Sequence[T]) -> None:
+        with box.clear():
+            for item in page:
+                draw(item)
+
+    box = ui.element()
+    Pages(what, size, show).set(items) if len(items) > size else show(items)
+
+
+def _draw_changes(changes: Sequence[StateChange]) -> None:
+    name = formats.line(_INDEX.split(changes[0].path, 1)[0]) or "the list"
+    _in_pages(f"the changes of {name}", changes, limits.LIST_CHANGES, _draw_change)
+
+
+def _draw_change(change: StateChange) -> None:
+    before, after, max_chars = change.before, change.after, _VALUE_CHARS
     if isinstance(before, str) and isinstance(after, str) and max(len(before), len(after)) > _VALUE_CHARS:
-        start = 0
-        while start < len(before) and before[start : start + _LEAD_CHARS] == after[start : start + _LEAD_CHARS]:
-            start += _LEAD_CHARS
-        if start > _LEAD_CHARS:
-            mark, before, after = "…", before[start - _LEAD_CHARS :], after[start - _LEAD_CHARS :]
-    return mark + formats.brief(before, _VALUE_CHARS), mark + formats.brief(after, _VALUE_CHARS)
+        (before, after), max_chars = changed_passages(before, after), limits.TEXT_CHARS
+    with ui.element().classes("ts-change"):
+        text(change.path.replace("\n", "\\n") or "the whole state", mono=True).classes("ts-muted")
+        if change.op != "add":
+            value_line(before, "− ", max_chars).classes("ts-removed")  # noqa: RUF001
+        if change.op != "remove":
+            value_line(after, "+ ", max_chars).classes("ts-added")
+
+
+def changed_passages(before: str, after: str) -> tuple[str, str]:
+    """Return both texts with a remark in place of each long passage that they share."""
+    head = _common_start(before, after)
+    tail = _common_start(before[head:][::-1], after[head:][::-1])
+    old, new = [before[head : len(before) - tail]], [after[head : len(after) - tail]]
+    if max(len(old[0]), len(new[0])) <= limits.COMPARED_CHARS:
+        old, new = _WORD.findall(old[0]), _WORD.findall(new[0])
+    shared, at, sides = before[:head], 0, (list[str](), list[str]())
+    for removed, added in _gaps(old, new):
+        shared = _abridged(shared + "".join(old[at : removed.start]))
+        sides[0].extend([shared, *old[removed.start : removed.stop]])
+        sides[1].extend([shared, *new[added.start : added.stop]])
+        shared, at = "", removed.stop
+    end = _abridged(shared + "".join(old[at:]) + before[len(before) - tail :])
+    return "".join(sides[0]) + end, "".join(sides[1]) + end
+
+
+def _gaps(old: list[str], new: list[str]) -> Iterator[tuple[range, range]]:
+    """Yield the words that differ. `unmatched` leaves it to its caller to compare those of a gap by index."""
+    encoded = ([word.encode(errors="surrogatepass") for word in words] for words in (old, new))
+    for removed, added in unmatched(*encoded):
+        pairs = zip(removed, added, strict=False)
+        yield from ((range(x, x + 1), range(y, y + 1)) for x, y in pairs if old[x] != new[y])
+        if len(removed) != len(added):
+            yield removed[len(added) :], added[len(removed) :]
+
+
+def _common_start(one: str, other: str) -> int:
+    return bisect.bisect(range(min(len(one), len(other))), False, key=lambda at: one[: at + 1] != other[: at + 1])  # noqa: FBT003
+
+
+def _abridged(shared: str) -> str:
+    if len(shared) <= 4 * _LEAD_CHARS:
+        return shared
+    return (
+        f"{shared[:_LEAD_CHARS]} [… {len(shared) - 2 * _LEAD_CHARS:,} unchanged characters …] {shared[-_LEAD_CHARS:]}"
+    )
 
 
 class JsonValue:
@@ -272,56 +381,63 @@ class ValueRows:
     def __init__(self, open_levels: int) -> None:
         self._open_levels = open_levels
         self._chosen: dict[str, bool] = {}
-        self._shown: dict[str, int] = {}
         self._left = 0
         self.open_ids: list[str] = []
 
     def set_open(self, ids: Iterable[str]) -> None:
-        """Open exactly these rows. To open a "more" row shows further members."""
+        """Open exactly these rows."""
         wanted = set(ids)
-        for row_id in wanted.symmetric_difference(self.open_ids):
-            if row_id.endswith(MORE):
-                parent = row_id.removesuffix(MORE)
-                self._shown[parent] = self._shown.get(parent, limits.VALUE_CHILDREN) + limits.VALUE_CHILDREN
-            else:
-                self._chosen[row_id] = row_id in wanted
+        self._chosen |= {row_id: row_id in wanted for row_id in wanted.symmetric_difference(self.open_ids)}
 
     def rows(self, value: JSON) -> list[Row]:
         """Return the rows with `id`, `name`, `text` and `children`, and set `open_ids`."""
         self._left, self.open_ids = limits.VALUE_ROWS, []
-        members = _members(value)
-        return self._children("", members, 1) if members else [{"id": "value", "name": "", "text": _leaf(value)}]
+        if not (parts := _parts(value)) or isinstance(parts, str):
+            return [{**self._row("", "", value, 0), "name": ""}]
+        return self._children("", parts, range(len(parts)), 1)
 
-    def _children(self, parent: str, value: dict[str, JSON] | list[JSON], level: int) -> list[Row]:
-        members = value.items() if isinstance(value, dict) else enumerate(value)
-        rows: list[Row] = []
-        for key, member in itertools.islice(members, self._shown.get(parent, limits.VALUE_CHILDREN)):
-            if self._left <= 0:
-                rest = f"{len(value) - len(rows):,} more; at most {limits.VALUE_ROWS:,} rows are shown"
-                return [*rows, {"id": f"{parent}-", "name": "", "text": rest}]
-            self._left -= 1
-            rows.append(self._row(parent, str(key), member, level))
-        if len(rows) < len(value):
-            rest = f"Show more ({len(value) - len(rows):,} left)"
-            rows.append(
-                {"id": parent + MORE, "name": "", "text": rest, "more": True, "children": _unread(parent + MORE)}
-            )
-        return rows
+    def _children(self, parent: str, value: _Parts, span: range, level: int) -> list[Row]:
+        """Return rows for the first members or characters in a span, and ranges for the others."""
+        size = limits.PAGE_CHARS if isinstance(value, str) else limits.VALUE_CHILDREN
+        first, rest = slice(span.start, span[:size].stop), span[size:]
+        if isinstance(value, str):
+            rows: list[Row] = [{"id": f"{parent}@{span.start}", "name": "", "text": visible(value[first], size)}]
+        else:
+            members = value.items() if isinstance(value, dict) else enumerate(value)
+            self._left -= first.stop - first.start
+            shown = itertools.islice(members, first.start, first.stop)
+            rows = [self._row(parent, str(key), member, level) for key, member in shown]
+        while len(rest) > size * limits.VALUE_CHILDREN:
+            size *= limits.VALUE_CHILDREN
+        return rows + [self._range(parent, value, rest[at : at + size], level) for at in range(0, len(rest), size)]
+
+    def _range(self, parent: str, value: _Parts, span: range, level: int) -> Row:
+        row_id, offset = f"{parent}:{span.start}", not isinstance(value, list)  # The rows of a list count from 0.
+        words = f"{_NOUNS[type(value)]}s {span[0] + offset:,} to {span[-1] + offset:,}"
+        row = {"id": row_id, "name": "", "text": words, "more": True}
+        if not self._chosen.get(row_id):
+            return {**row, "children": _unread(row_id)}
+        self.open_ids.append(row_id)
+        return {**row, "children": self._children(parent, value, span, level)}
 
     def _row(self, parent: str, key: str, value: JSON, level: int) -> Row:
         row_id = hashlib.blake2b(f"{parent}/{key}".encode(errors="replace"), digest_size=8).hexdigest()
         row = {"id": row_id, "name": formats.line(key) or '""'}
-        members = _members(value)
-        if not members:
+        if not (parts := _parts(value)):
             return {**row, "text": _leaf(value)}
-        if not self._chosen.get(row_id, level <= self._open_levels and len(members) <= _OPEN_AT_FIRST):
-            return {**row, "text": formats.brief(value, _PREVIEW_CHARS), "children": _unread(row_id)}
+        is_small = len(parts) <= min(_OPEN_AT_FIRST, self._left)
+        if not self._chosen.get(row_id, level <= self._open_levels and is_small):
+            start = _leaf(value) if isinstance(value, str) else formats.brief(value, _PREVIEW_CHARS)
+            return {**row, "text": start, "children": _unread(row_id)}
         self.open_ids.append(row_id)
-        amount = formats.count(len(members), "key" if isinstance(members, dict) else "item")
-        return {**row, "text": amount, "open": True, "children": self._children(row_id, members, level + 1)}
+        children = self._children(row_id, parts, range(len(parts)), level + 1)
+        return {**row, "text": formats.count(len(parts), _NOUNS[type(parts)]), "open": True, "children": children}
 
 
-def _members(value: JSON) -> dict[str, JSON] | list[JSON] | None:
+def _parts(value: JSON) -> _Parts | None:
+    """Return a value if its row unfolds."""
+    if isinstance(value, str):
+        return value if len(value) > limits.TEXT_CHARS else None
     return value if isinstance(value, dict | list) and formats.payload_of(value) is None else None
 
 

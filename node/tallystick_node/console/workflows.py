@@ -5,24 +5,25 @@ They use the client's store directly, because `RunHandle` would download large v
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
-from itertools import groupby
 from typing import Any, Final, cast
 
 from tallystick import JSON, Client, RunInfo, RunStatus
 from tallystick._model.json import decode
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.stored_errors import stored_error_text
+from tallystick.runs.tracebacks import shown_traceback
 from tallystick.secrets.escaping import as_written
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.values import run_info
+from tallystick.workflows.values import run_info, why_cancelled
 from tallystick_node.console import formats, limits
 
 IN_PROGRESS: Final = ("running", "waiting")
+_CANCELLING: Final = "its cancel waits for"
 
 
 @dataclass(slots=True)
@@ -31,6 +32,20 @@ class Listing:
 
     runs: list[RunInfo] = field(default_factory=list)
     has_more: bool = False
+
+
+def info_of(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
+    """Convert a run. The `detail` of one that has yet to end says if it has been cancelled."""
+    info = run_info(run, now_unix_ms, is_paused=is_paused)
+    if not run.cancel or info.status.has_ended:
+        return info
+    awaited = "its code to end" if info.status is RunStatus.RUNNING else "a worker, which lets the run clean up"
+    return replace(info, detail=f"{_CANCELLING} {awaited} ({why_cancelled(run)})")
+
+
+def status_of(info: RunInfo) -> str:
+    """Return the word that all pages have for the status of a run from `info_of`."""
+    return "cancelling" if info.detail.startswith(_CANCELLING) else "held" if info.is_held else str(info.status)
 
 
 def prefix_and_agent(pattern: str) -> tuple[str, str]:
@@ -44,7 +59,7 @@ async def list_runs(client: Client, pattern: str, limit: int, status: Iterable[s
     async with aclosing(store_of(client).pages(*prefix_and_agent(pattern), "", status)) as pages:
         async for page in pages:
             taken = page.runs[: limit - len(found.runs)]
-            found.runs += [run_info(each, page.now_unix_ms, is_paused=page.is_paused) for each in taken]
+            found.runs += [info_of(each, page.now_unix_ms, is_paused=page.is_paused) for each in taken]
             found.has_more = len(taken) < len(page.runs) or bool(page.next_below)
             pages_left -= 1
             if len(found.runs) == limit or not pages_left:
@@ -54,7 +69,7 @@ async def list_runs(client: Client, pattern: str, limit: int, status: Iterable[s
 
 @dataclass(frozen=True, slots=True)
 class Details:
-    """A run with the start of its values, as text. Each text is "" if the run has no such value."""
+    """A run with its values, as text. Each text is "" if the run has no such value."""
 
     info: RunInfo
     arguments: str
@@ -66,13 +81,13 @@ class Details:
 async def read_details(client: Client, agent: str, run_id: str) -> Details:
     """Return one run."""
     found = await store_of(client).get(agent, run_id)
-    info = run_info(found.run, found.now_unix_ms, is_paused=found.is_paused)
+    info = info_of(found.run, found.now_unix_ms, is_paused=found.is_paused)
     info = replace(info, warnings=await store_of(client).warnings(found.run))
     arguments, outcome = _arguments_text(as_written(found.run.arguments)), as_written(found.run.result)
     if info.status is not RunStatus.FAILED:
         return Details(info, arguments, "" if outcome is None else value_text(outcome))
-    frames = str(outcome.get("traceback") or "") if isinstance(outcome, dict) else ""
-    return Details(info, arguments, error=error_text(found.run), traceback=frames[-limits.TEXT_CHARS :])
+    error = stored_error_text(outcome.get("error")) if isinstance(outcome, dict) else ""
+    return Details(info, arguments, error=error or error_text(found.run), traceback=shown_traceback(outcome))
 
 
 def error_text(run: workflow_pb2.RunInfo) -> str:
@@ -82,14 +97,14 @@ def error_text(run: workflow_pb2.RunInfo) -> str:
             return formats.visible(text)
         case {"lost_workers": int(lost)}:
             return f"It lost {formats.count(lost, 'worker')} without completing a step."
-    return value_text(outcome)
+    return formats.visible(value_text(outcome))
 
 
 def value_text(value: JSON) -> str:
-    """Return the start of a stored result. A large one is in a payload, of which only the size is given."""
+    """Return a stored result. A large one is in a payload, of which only the size is given."""
     if (payload := payload_reference(value)) is not None:
         return f"[{formats.size(payload.size_bytes)} in a payload]"
-    return formats.brief(value, limits.TEXT_CHARS)
+    return formats.whole(value)
 
 
 def _arguments_text(stored: JSON) -> str:
@@ -100,21 +115,32 @@ def _arguments_text(stored: JSON) -> str:
 
 
 class Output:
-    """The end of a run's output, and the usage of its steps. A step's name lacks the run's `steps_prefix` here."""
+    """A run's output, which nodes limit, and the usage of its steps, whose names lack the run's `steps_prefix` here."""
 
     def __init__(self) -> None:
         self.usage: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        self._pieces: deque[tuple[str, str]] = deque()
-        self._chars = 0
-        self._is_cut = False
+        self._passages: list[tuple[str, list[str]]] = []
 
     @property
     def text(self) -> str:
-        """The values as one text, in which each step has a paragraph, and the workflow's own text lies between them."""
-        paragraphs: defaultdict[str | int, str] = defaultdict(str)
-        for position, (step, pieces) in enumerate(groupby(self._pieces, key=lambda each: each[0])):
-            paragraphs[step or position] += "".join(piece for _, piece in pieces)
-        return "…" * self._is_cut + "\n\n".join(each.rstrip("\n") for each in paragraphs.values())
+        """The values in their order, with a paragraph for each step.
+
+        Steps that take turns would be unreadable, so a paragraph continues until another has begun and ended.
+        """
+        keys = [step or at for at, (step, _) in enumerate(self._passages)]
+        last = {key: at for at, key in enumerate(keys)}
+        first, paragraphs, newest_whole = dict[str | int, int](), list[list[str]](), -1
+        unended: dict[str | int, tuple[int, list[str]]] = {}
+        for at, (key, (_, pieces)) in enumerate(zip(keys, self._passages, strict=True)):
+            first.setdefault(key, at)
+            before, paragraph = unended.get(key, (-1, []))
+            if not paragraph or before < newest_whole:
+                paragraphs.append(paragraph := [])
+            paragraph += pieces
+            unended[key] = at, paragraph
+            if at == last[key]:
+                newest_whole = max(newest_whole, first[key])
+        return "\n\n".join("".join(each).rstrip("\n") for each in paragraphs)
 
     def add(self, event: workflow_pb2.OutputEvent) -> None:
         """Take the next event."""
@@ -122,16 +148,11 @@ class Output:
         if event.kind == workflow_pb2.OUTPUT_KIND_USAGE:
             self.usage[step].update(cast("dict[str, Any]", decode(event.value)))
         elif event.kind == workflow_pb2.OUTPUT_KIND_RESET:
-            self._pieces = deque(each for each in self._pieces if each[0] != step)
-            self._chars = sum(len(piece) for _, piece in self._pieces)
+            self._passages = [each for each in self._passages if each[0] != step]
         elif event.kind == workflow_pb2.OUTPUT_KIND_VALUE and (value := decode(event.value)) != "":
-            piece = value if isinstance(value, str) else f"{formats.brief(value)}\n"
-            self._pieces.append((step, piece[-limits.OUTPUT_CHARS :]))
-            self._chars += len(self._pieces[-1][1])
-            self._is_cut |= len(piece) > limits.OUTPUT_CHARS
-            while self._chars > limits.OUTPUT_CHARS:
-                self._chars -= len(self._pieces.popleft()[1])
-                self._is_cut = True
+            if not self._passages or self._passages[-1][0] != step:
+                self._passages.append((step, []))
+            self._passages[-1][1].append(value if isinstance(value, str) else f"{formats.whole(value)}\n")
 
 
 async def follow_output(client: Client, agent: str, run_id: str) -> AsyncGenerator[Output]:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tallystick._client import Client
     from tallystick.agents.agent import Agent
 
-__all__ = ["MESSAGES", "Conversation", "Message", "conversation_of"]
+__all__ = ["MESSAGES", "Conversation", "Message", "conversation_of", "readable_state"]
 
 MESSAGES: Final = 1000
 """The default number of messages that are returned; they are the newest ones."""
@@ -53,3 +53,15 @@ async def conversation_of(
                 has_earlier = found.has_earlier or len(found.messages) > limit
                 return replace(found, messages=found.messages[-limit:], has_earlier=has_earlier)
     return None
+
+
+async def readable_state(client: Client, state: JSON) -> JSON:
+    """Return a state in which the serialized values of a thread are plain data. Any other state stays as it is.
+
+    Raises:
+        TallystickError: a payload cannot be read.
+    """
+    if isinstance(state, dict) and langgraph.is_thread(state):
+        with suppress(*_OTHER_FORM):
+            return await langgraph.decoded(client, state)
+    return state

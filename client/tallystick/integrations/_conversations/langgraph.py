@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
+from tallystick._model.json import JSON
 from tallystick._model.log import DecidedMutation, OperationKind
 from tallystick._model.names import quote
 from tallystick._util.printable import size
@@ -39,7 +41,7 @@ _REMOVED: Final = "Earlier messages are missing, because the checkpoints that he
 async def read(source: Source) -> Conversation | None:
     """Return the channel `messages` of the newest checkpoint, with the other channels as values."""
     client, state = source.client, source.state
-    if not {"token", "checkpoint", "thread"} <= state.keys():
+    if not is_thread(state):
         return None
     checkpoint = _load((await _blobs(client, state["checkpoint"]["record"]))[0])
     if not isinstance(checkpoint, dict):
@@ -55,6 +57,29 @@ async def read(source: Source) -> Conversation | None:
         stored, is_complete = await _replayed(source)
     messages = [message for each in stored for message in _messages(each)]
     return Conversation("LangGraph", messages, note="" if is_complete else _REMOVED, values=values)
+
+
+def is_thread(state: dict[str, Any]) -> bool:
+    """Return whether a state has the form of a thread."""
+    return {"token", "checkpoint", "thread"} <= state.keys()
+
+
+async def decoded(client: Client, state: dict[str, Any]) -> JSON:
+    """Return the state with plain data for its blobs. Only the payloads of the messages are fetched."""
+    values = dict(state.get("values", {}))
+    if _CHANNEL in values:
+        values[_CHANNEL] = await _blobs(client, values[_CHANNEL])
+    return _decoded({**state, "values": values})
+
+
+def _decoded(value: Any) -> JSON:
+    if isinstance(value, dict):
+        return {key: _decoded(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return list(map(_decoded, value))
+    if isinstance(value, bytes) and not isinstance(loaded := _load(value), bytes):  # An encrypted blob stays.
+        value = json.loads(as_text([loaded]))[0]
+    return cast("JSON", value)
 
 
 def _load(blob: bytes) -> Any:

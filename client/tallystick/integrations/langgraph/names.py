@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tallystick._model.names import quote
-from tallystick._model.thread_names import THREADS
+from tallystick._model.thread_names import THREADS, prefix_of_thread
 from tallystick.errors import Invalid, Reason
 
 PREFIX: Final = THREADS
@@ -27,7 +27,6 @@ EFFECTS: Final = "/effects-"
 TRIGGERS: Final = ("branch:", "join:")
 """The beginnings of the channels by which LangGraph triggers nodes."""
 
-_THREAD_CHARS: Final = 72
 _NS_CHARS: Final = 48
 _OF_CHECKPOINTS: Final = re.compile(r"[^/]+/(graph|subgraph/[^/]+)")
 
@@ -60,7 +59,7 @@ class Names:
 
     def thread(self, thread_id: object) -> str:
         """Return the prefix of all agents of a thread."""
-        return f"{self.prefix}{quote(str(thread_id), max_chars=_THREAD_CHARS)}/"
+        return prefix_of_thread(self.prefix, str(thread_id))
 
     def place(self, thread_id: object, ns: str = "") -> Place:
         """Return the place of a namespace; "" is that of the graph itself."""

@@ -13,8 +13,9 @@ from rich.text import Text
 from tallystick import NotFound, RunInfo, RunStatus, Step
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
+from tallystick._util.printable import one_line, printable
 from tallystick.runs.identity import ONCE
+from tallystick.runs.tracebacks import shown_traceback
 from tallystick.secrets.escaping import as_written
 from tallystick_node.cli.agent.steps import step_table
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
@@ -99,15 +100,20 @@ async def _show(connection: Connection, name: str, run_id: str) -> None:
     async with connection.open() as client:
         agent = client.agent(name)
         run = await agent.get_run(run_id).info()
-        steps = await _steps(agent, run)
+        steps, frames = await _steps(agent, run), ""
+        if run.status is RunStatus.FAILED:
+            store = client._workflows  # noqa: SLF001 - `RunInfo` has only the text of the error
+            frames = shown_traceback(await store.load((await store.get(name, run_id)).run.result))
     if connection.as_json:
         records = [{**json_records.step(step), "result": as_written(step.result_json)} for step in steps]
-        write_json({**json_records.whole_run(run), "steps": records})
+        write_json({**json_records.whole_run(run), "steps": records, **({"traceback": frames} if frames else {})})
         return
     out = console()
     out.print(cell(describe(run), "bold"), soft_wrap=True)
     for label, text in _facts(run):
         out.print(cell(f"  {label + ':':12}{text}"), soft_wrap=True)
+    if frames:
+        out.print(Text(f"\n{printable(frames)}"), soft_wrap=True)
     if steps:
         out.print()
         out.print(step_table(steps))

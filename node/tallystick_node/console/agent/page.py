@@ -21,6 +21,7 @@ from tallystick_node.console.agent.rows import Pages, Row, Rows, icon_button
 from tallystick_node.console.agent.runs_tab import RunsTab
 from tallystick_node.console.agent.timeline import Chart
 from tallystick_node.console.agent.visit import Visit
+from tallystick_node.console.standing import Standing, read_standings
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import Notice, card, link, muted, status_tag, tag, text, title
 
@@ -207,12 +208,13 @@ def _questions(visit: Visit) -> None:
     """Draw the open questions of all branches. An agent may ask before it has a log."""
     pages = Pages()
 
-    def row(question: Question) -> Row:
+    def row(question: Question, standing: Standing) -> Row:
         value = question.value
-        words = formats.visible(value) if isinstance(value, str) else formats.brief(value, limits.TEXT_CHARS)
+        words = value if isinstance(value, str) else formats.whole(value)
         note = f"Asked {formats.clock(question.asked)}" + (
             "" if question.branch == "main" else f" on {question.branch}"
         )
+        note += f". {standing.words}" if standing.words else ""
         return Row(words, note, identity=question.id, extra=partial(answer_button, visit.view, question))
 
     async def read() -> None:
@@ -223,7 +225,9 @@ def _questions(visit: Visit) -> None:
             rows.show([], "")
             box.visible = False
             raise
-        pages.show(rows, [row(each) for each in questions[pages.window(len(questions))]], len(questions), empty="")
+        shown = questions[pages.window(len(questions))]
+        standings = await read_standings(visit.view, shown)
+        pages.show(rows, [*map(row, shown, standings, strict=True)], len(questions), empty="")
         box.visible = bool(questions)
         if questions != visit.questions:
             visit.questions = questions
@@ -233,7 +237,12 @@ def _questions(visit: Visit) -> None:
         pages.turn(direction)
         job.again()
 
+    async def read_again(_: Head) -> None:
+        if visit.questions:
+            job.soon()
+
     job = visit.view.keep(read, every_s=limits.QUIET_S)
+    visit.follow(lambda: visit.doing and [(run.status, run.why) for run in visit.doing.runs], read_again)
     visit.view.watch(lambda _: job.soon(), prefix=prefix_of_questions(visit.agent.name))
     with card("Open questions").classes("ts-asking") as box:
         rows = Rows(visit.select, turn)

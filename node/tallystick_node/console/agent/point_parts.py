@@ -13,13 +13,14 @@ from nicegui import ui
 
 from tallystick import JSON, Agent, DecidedMutation, Operation, OperationKind, split_pointer
 from tallystick.history import diff
+from tallystick.integrations._conversations import readable_state
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.agent.conversation import ConversationBox
 from tallystick_node.console.agent.log_reads import Head, read_backward, read_head
 from tallystick_node.console.agent.points import find_point, why_no_state
-from tallystick_node.console.agent.rows import Pages, Row, Rows, byline, kind_label, operation_text
+from tallystick_node.console.agent.rows import Pages, Row, Rows, byline, kind_label, operation_label
 from tallystick_node.console.agent.visit import Visit
-from tallystick_node.console.widgets import JsonValue, Notice, difference, heading, link, muted, text
+from tallystick_node.console.widgets import JsonValue, Notice, difference, heading, link, muted, text, value_line
 
 
 def mutation_part(visit: Visit) -> None:
@@ -56,7 +57,8 @@ def _draw_mutation(visit: Visit, decided: DecidedMutation) -> None:
             path = paths.agent_path(visit.view.namespace, visit.agent.name, merged.branch, seq=merged.seq)
             link(f"{merged.branch} at seq {merged.seq:,}", path)
     for operation in mutation.operations[: limits.AGENT_ROWS]:
-        text(operation_text(operation), mono=True)
+        label = operation_label(operation)
+        text(label, mono=True) if operation.kind is OperationKind.DELETE else value_line(operation.value, f"{label}  ")
     if len(mutation.operations) > limits.AGENT_ROWS:
         rest = formats.count(len(mutation.operations) - limits.AGENT_ROWS, "more operation")
         muted(f"And {rest}. Difference shows their effect.")
@@ -134,7 +136,8 @@ class DifferencePart:
             seq = max(point.seq - 1, point.oldest)
         try:
             base = await visit.agent.on_branch(selection.base_branch or visit.agent.branch).read(seq=seq)
-            changes = await asyncio.to_thread(diff, base.state, await visit.state(point))
+            states = [await readable_state(visit.view.client, each) for each in (base.state, await visit.state(point))]
+            changes = await asyncio.to_thread(diff, *states)
         finally:
             self._box.clear()
         with self._box:

@@ -8,7 +8,7 @@ from typing import Final
 
 from nicegui import ui
 
-from tallystick import JSON, DecidedMutation, Operation, OperationKind
+from tallystick import JSON, DecidedMutation, Operation
 from tallystick._model.step_names import readable_name, run_step_of
 from tallystick_node.console import limits
 from tallystick_node.console.formats import brief, clock, line
@@ -163,20 +163,14 @@ def summary(mutation: DecidedMutation) -> str:
     if mutation.kind != "state":
         has_preview = 0 < len(mutation.mutation.payload_json) <= _DECODED_BYTES
         return line(mutation.kind) + (f": {brief(mutation.payload, _PREVIEW_CHARS)}" if has_preview else "")
-    shown = [_operation_label(each) for each in mutation.operations[:_SHOWN_OPERATIONS]]
+    shown = [operation_label(each) for each in mutation.operations[:_SHOWN_OPERATIONS]]
     rest = len(mutation.operations) - len(shown)
     return ", ".join(shown) + (f" and {rest:,} more" if rest else "") or "No change"
 
 
-def _operation_label(operation: Operation) -> str:
+def operation_label(operation: Operation) -> str:
     """Return the kind and the path of an operation."""
     return f"{operation.kind} {line(operation.path, _PREVIEW_CHARS) or 'the state'}"
-
-
-def operation_text(operation: Operation) -> str:
-    """Return an operation with the start of its operand."""
-    label = _operation_label(operation)
-    return label if operation.kind is OperationKind.DELETE else f"{label}  {brief(operation.value)}"
 
 
 def byline(mutation: DecidedMutation) -> str:

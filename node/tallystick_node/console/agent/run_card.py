@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,8 +21,20 @@ from tallystick_node.console.agent.log_reads import Head
 from tallystick_node.console.agent.runs import Attempt, Outcome, Run, Steps, unix_ms
 from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.view import Job
-from tallystick_node.console.widgets import TONES, KeyedRows, folded, heading, link, muted, status_tag, tag, text
-from tallystick_node.console.workflows import Details, follow_output, read_details
+from tallystick_node.console.widgets import (
+    TONES,
+    KeyedRows,
+    Text,
+    clamped,
+    folded,
+    heading,
+    link,
+    muted,
+    status_tag,
+    tag,
+    text,
+)
+from tallystick_node.console.workflows import Details, follow_output, read_details, status_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +60,16 @@ class Lane:
     extra: Callable[[], object] | None = field(default=None, compare=False)
 
 
-def step_lane(attempts: list[Attempt], outcomes: Mapping[int, Outcome], head: Head, now_ms: int) -> Lane:
-    """Return the lane of a step. `outcomes` has results and errors by the seqs of their mutations."""
+def step_lane(
+    attempts: list[Attempt], outcomes: Mapping[int, Outcome], head: Head, now_ms: int, cancels_ms: Iterable[int] = ()
+) -> Lane:
+    """Return the lane of a step. `outcomes` has results and errors by the seqs of their mutations.
+
+    A step that a cancel has ended stores no end, so the first of `cancels_ms` after its beginning stands for that.
+    """
     last, (begun_ms, ended_ms) = attempts[-1], runs.span_of(attempts)
-    is_running = isinstance(last, Step) and runs.is_running(last, head)
+    cut_ms = 0 if last.ended_seq else next((each for each in cancels_ms if each >= last.begun_unix_ms), 0)
+    is_running = isinstance(last, Step) and runs.is_running(last, head) and not cut_ms
     without_result = "outcome unknown" if run_step_of(last.name) is None else "interrupted"
 
     def status(attempt: Attempt) -> str:
@@ -61,16 +79,16 @@ def step_lane(attempts: list[Attempt], outcomes: Mapping[int, Outcome], head: He
 
     def bar(attempt: Attempt) -> tuple[int, int, str]:
         end = 0 if status(attempt) == "running" else attempt.ended_unix_ms or attempt.begun_unix_ms
-        return attempt.begun_unix_ms, end, status(attempt)
+        return attempt.begun_unix_ms, cut_ms if cut_ms and attempt is last else end, status(attempt)
 
-    is_timed = is_running or (bool(last.ended_seq) and not runs.is_wait(last.name))
+    is_timed = is_running or (bool(last.ended_seq or cut_ms) and not runs.is_wait(last.name))
     failed = failed_attempt(attempts)
     error, (result, preview) = outcomes[failed.ended_seq].text if failed else "", outcomes[last.ended_seq]
     return Lane(
         runs.label(last.name),
         status(last),
         tuple(map(bar, attempts)),
-        took=formats.duration((now_ms if is_running else ended_ms) - begun_ms) if is_timed else "",
+        took=formats.duration((now_ms if is_running else cut_ms or ended_ms) - begun_ms) if is_timed else "",
         note=f"{last.attempt} attempts" if last.attempt > 1 else "",
         preview=preview,
         value=f"→ {result}" if result and last is not failed else "",
@@ -89,7 +107,7 @@ def child_lane(child: RunInfo, namespace: str, now_ms: int) -> Lane:
     bars = [(created, started or ended, "queued"), *([(started, ended, str(child.status))] if started else [])]
     return Lane(
         child.agent,
-        str(child.status),
+        status_of(child),
         tuple(bars),
         took=formats.duration((ended or now_ms) - started) if started else "",
         note=" · ".join(filter(None, (child.workflow, formats.usage(child.usage), child.detail))),
@@ -121,7 +139,7 @@ class RunCard:
         with ui.element().classes("ts-tight") as self._output_box:
             muted("Output").classes("ts-small")
             with ui.element().classes("ts-scroll ts-quote").props('tabindex=0 role=log aria-label="Output"'):
-                self._output = text("")
+                self._output = Text(limits.OUTPUT_CHARS, at_end=True)
         self._problems = ui.element().classes("ts-problems")
         self._chart.visible = self._output_box.visible = False
 
@@ -165,7 +183,8 @@ class RunCard:
 
     def _step_lane(self, run: Run, attempts: list[Attempt], head: Head, now_ms: int) -> Lane:
         visit, name = self._visit, attempts[-1].name
-        lane = step_lane(attempts, self._outcomes, head, now_ms)
+        cancels_ms = *self._steps[1].cancels_ms, run.ended_ms if run.status == "cancelled" else 0
+        lane = step_lane(attempts, self._outcomes, head, now_ms, cancels_ms)
         usage = formats.usage(self._usage.get(name.removeprefix(run.prefix), {}))
         lane = replace(lane, note=" · ".join(filter(None, (lane.note, usage))))
         if lane.status == "outcome unknown" and isinstance(last := attempts[-1], Step):
@@ -181,7 +200,7 @@ class RunCard:
                 if self._stream is not None:
                     self._stream[1].notice.clear()
                 self._usage = output.usage
-                self._output.text = formats.visible(words := output.text, len(words))
+                self._output.show(words := output.text)
                 self._output_box.visible = bool(words)
                 self._visit.has_news()
 
@@ -252,11 +271,11 @@ class RunCard:
                     bar.style(f"--from: {begun_ms - self._origin_ms}; --to: {end}")
             muted(lane.took).classes("ts-took")
         if lane.preview:
-            folded(f"({lane.preview})", limits.TEXT_CHARS).classes("ts-mono ts-clamped")
+            clamped(f"({lane.preview})")
         if lane.error:
-            folded(lane.error, limits.TEXT_CHARS).classes("ts-mono ts-bad ts-clamped")
+            clamped(lane.error).classes("ts-bad")
         if lane.value:
-            folded(lane.value, limits.TEXT_CHARS).classes("ts-mono ts-clamped")
+            clamped(lane.value)
         if lane.note:
             muted(formats.line(lane.note)).classes("ts-small")
         if lane.extra is not None:
@@ -270,7 +289,7 @@ def _draw_why(status: str, error: str, why: str, traceback: str) -> None:
                 text(words)
             if traceback:
                 with folded("Traceback"):
-                    text(traceback, mono=True)
+                    text(traceback, max_chars=limits.OUTPUT_CHARS, mono=True)
 
 
 def _draw_warnings(warnings: tuple[str, ...]) -> None:
@@ -293,7 +312,7 @@ def _draw_values(arguments: str, result: str) -> None:
         for name, value in (("Arguments", arguments), ("Result", result)):
             if value:
                 muted(name)
-                folded(value, limits.TEXT_CHARS).classes("ts-mono ts-clamped")
+                clamped(value)
 
 
 def _remark(steps: Steps, children: int) -> str:

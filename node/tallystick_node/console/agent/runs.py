@@ -24,17 +24,20 @@ from tallystick import (
     TimelineStep,
 )
 from tallystick._model.step_names import is_bookkeeping, is_error, readable_name, run_step_of
+from tallystick.runs.notes import CANCELLED
 from tallystick_node.console import formats, limits
 from tallystick_node.console.agent.log_reads import Head, read_mutation
 from tallystick_node.console.agent.rows import member
 from tallystick_node.console.clients import first_items
-from tallystick_node.console.workflows import IN_PROGRESS, list_runs, value_text
+from tallystick_node.console.workflows import IN_PROGRESS, list_runs, status_of, value_text
 
 type Attempt = Step | TimelineStep
 
 OTHER_STEPS: Final = "steps:"
 """The key of the entry for the steps that belong to no run."""
 
+_ACTIVE: Final = (*IN_PROGRESS, "held", "cancelling")
+_GRAPH_BEGINS: Final = "graph.begin"
 _START: Final = "agent.start"
 _WAITS: Final = {
     "ask": "(answer)",
@@ -80,12 +83,17 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Doing:
-    """The status of an agent with a sentence about it, and its runs, the newest first."""
+    """The status of an agent with a sentence about it, and its runs, the newest first.
+
+    Attributes:
+        graph_seq: the mutation that names the thread of the newest turn of a graph; else 0.
+    """
 
     status: str
     why: str
     runs: list[Run]
     has_more: bool
+    graph_seq: int = 0
 
     @property
     def usage(self) -> dict[str, float]:
@@ -130,12 +138,14 @@ async def read_doing(agent: Agent, head: Head, steps: Sequence[TimelineStep], qu
         runs = [
             replace(run, status=status, why=why) if run.status in ("running", "unfinished") else run for run in runs
         ]
-    return Doing(status, why, runs, has_more or (bool(steps) and head.seq - head.oldest > limits.AGENT_ITEMS))
+    has_more = has_more or (bool(steps) and head.seq - head.oldest > limits.AGENT_ITEMS)
+    turns = (each.ended_seq for each in steps if readable_name(each.name).endswith(_GRAPH_BEGINS))
+    return Doing(status, why, runs, has_more, max(turns, default=0))
 
 
 def current(runs: Sequence[Run]) -> Run | None:
     """Return the run that matters now: the one in progress, else the next in the queue, else the newest one."""
-    in_progress = [run for run in runs if run.status in (*IN_PROGRESS, "paused")]
+    in_progress = [run for run in runs if run.status in (*_ACTIVE, "paused")]
     due = [run for run in reversed(runs) if run.status == "queued" and not _is_for_later(run)]
     return next(iter([*in_progress, *due, *(run for run in runs if run.status != "queued"), *runs]), None)
 
@@ -148,6 +158,8 @@ def _status(run: Run | None, summary: AgentSummary | None, lease: LeaseInfo, *, 
     reason = summary and summary.stop_reason
     if reason is StopReason.PAUSED:
         return "paused", "A client has paused this agent."
+    if run is not None and run.status in ("held", "cancelling"):
+        return run.status, ""
     if is_asking:
         return "waiting", ""
     if run is not None and run.status in (*IN_PROGRESS, "queued"):
@@ -163,12 +175,13 @@ def _status(run: Run | None, summary: AgentSummary | None, lease: LeaseInfo, *, 
 
 def of_workflow(info: RunInfo, questions: Sequence[Question]) -> Run:
     """Return the run of a workflow. `questions` are the open ones of its agent."""
-    why = _asking(info.steps_prefix, questions) if not info.status.has_ended else ""
+    status = status_of(info)
+    why = "" if info.status.has_ended or status == "cancelling" else _asking(info.steps_prefix, questions)
     begun_ms, ended_ms = unix_ms(info.started or info.created), unix_ms(info.ended)
-    if info.is_held:
+    if status == "held":
         why = "It is held, because the code differs from its history. Its question says how, and lets you decide."
     why = why or formats.sentence(info.detail)
-    return Run(info.id, info.workflow, str(info.status), why, begun_ms, ended_ms, info.steps_prefix, info)
+    return Run(info.id, info.workflow, status, why, begun_ms, ended_ms, info.steps_prefix, info)
 
 
 def _asking(prefix: str, questions: Sequence[Question]) -> str:
@@ -271,12 +284,14 @@ class Steps:
         left_out: the number of earlier steps.
         is_complete: False if the run has too many to read, so that `newest` may lack some.
         starts: the number of runs that it has started.
+        cancels_ms: when cancels have reached its code, in order.
     """
 
     newest: list[list[Attempt]] = field(default_factory=list)
     left_out: int = 0
     is_complete: bool = True
     starts: int = 0
+    cancels_ms: tuple[int, ...] = ()
 
 
 async def read_steps(agent: Agent, run: Run) -> Steps:
@@ -299,11 +314,12 @@ async def read_steps(agent: Agent, run: Run) -> Steps:
     cut = max(len(every) - limits.RUN_STEPS, 0)
     without_result = [each for each in every[:cut] if each[-1].status is StepStatus.BEGUN][: limits.RUN_STEPS]
     starts = sum(readable_name(step.name) == _START for step in listed)
-    return Steps(without_result + every[cut:], cut - len(without_result), not has_more, starts)
+    cancels = sorted(step.begun_unix_ms for step in listed if readable_name(step.name) == f"({CANCELLED})")
+    return Steps(without_result + every[cut:], cut - len(without_result), not has_more, starts, tuple(cancels))
 
 
 class Outcome(NamedTuple):
-    """The start of an attempt's result or error, and the preview of its arguments. Each is "" if there is none."""
+    """An attempt's result or error, and the preview of its arguments. Each is "" if there is none."""
 
     text: str = ""
     preview: str = ""
@@ -316,12 +332,12 @@ async def read_outcome(agent: Agent, ended_seq: int, head: Head) -> Outcome:
         return Outcome()
     error, result, preview = (member(ended, key) for key in ("error", "result", "preview"))
     if isinstance(error, dict):
-        text = formats.line(f"{error.get('type')!s}: {error.get('message')!s}", limits.TEXT_CHARS)
+        text = f"{error.get('type')!s}: {error.get('message')!s}"
     elif isinstance(result, str) and is_error(str(member(ended, "step"))):
-        text = formats.line(result, limits.TEXT_CHARS)
+        text = result
     else:
         text = "" if result is None else value_text(result)
-    return Outcome(text, formats.line(str(preview or ""), limits.TEXT_CHARS))
+    return Outcome(text, str(preview or ""))
 
 
 async def read_children(agent: Agent, run: RunInfo, starts: int) -> list[RunInfo]:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from nicegui import ui
 
+from tallystick import NotFound
 from tallystick._model.json import to_time
+from tallystick._model.thread_names import THREADS, prefix_of_thread
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.agent.conversation import ConversationBox
-from tallystick_node.console.agent.log_reads import Head
-from tallystick_node.console.agent.rows import Pages, Row, Rows
+from tallystick_node.console.agent.log_reads import Head, read_mutation
+from tallystick_node.console.agent.rows import Pages, Row, Rows, member
 from tallystick_node.console.agent.run_card import RunCard
 from tallystick_node.console.agent.runs import Run, current, of_workflow
 from tallystick_node.console.agent.visit import Visit
-from tallystick_node.console.widgets import TONES, JsonValue, card, heading, muted
+from tallystick_node.console.widgets import TONES, JsonValue, card, folded, heading, link, muted
 from tallystick_node.console.workflows import read_details
 
 _NO_RUNS: Final = "This agent has no runs or steps. The tab Log shows its mutations."
@@ -45,6 +48,10 @@ class RunsTab:
         if self._card is not None:
             self._card[1].close()
         self._card = None
+
+    @property
+    def _has_graph(self) -> bool:
+        return bool(self._visit.doing and self._visit.doing.graph_seq)
 
     def _turn(self, direction: int) -> None:
         self._pages.turn(direction)
@@ -96,12 +103,45 @@ class RunsTab:
             state = (await visit.agent.read(seq=head.seq)).state
             is_conversation = await conversation.show(visit.agent, state, head.seq)
             if not plain.is_deleted:
-                plain.visible = not is_conversation
+                plain.visible, stored.visible = (
+                    not is_conversation and bool(state or not self._has_graph),
+                    is_conversation,
+                )
                 value.set({} if is_conversation else state)
+                stored_value.set(state if is_conversation else {})
 
-        visit.follow(lambda: visit.head and visit.head.branch.hash, draw)
+        visit.follow(lambda: visit.head and (visit.head.branch.hash, self._has_graph), draw)
+        self._draw_thread()
         conversation = ConversationBox()
+        with folded("Stored state") as stored:
+            stored_value = JsonValue({}, open_levels=0)
         with ui.element().classes("ts-facts") as plain:
             heading("State")
             value = JsonValue({})
-        plain.visible = False
+        plain.visible = stored.visible = False
+
+    def _draw_thread(self) -> None:
+        """A graph keeps its conversation in the agent of its thread."""
+        visit = self._visit
+        shown: tuple[str, int] | None = None
+
+        async def draw(_: Head) -> None:
+            nonlocal shown
+            begun = await read_mutation(visit.agent, visit.doing.graph_seq) if visit.doing else None
+            found = None
+            match begun and member(begun, "result"):
+                case [str(thread_id), *_]:
+                    thread = visit.view.client.agent(f"{prefix_of_thread(THREADS, thread_id)}graph")
+                    with suppress(NotFound):  # It may have no checkpoint yet, or a saver with a prefix of its own.
+                        found = thread.name, (await thread.read(paths=())).seq
+                    if found and found != shown:
+                        await conversation.show(thread, (await thread.read(seq=found[1])).state, found[1])
+                        with address.clear():
+                            link(thread.name, paths.agent_path(visit.view.namespace, thread.name))
+            if found is None and shown is not None:
+                await conversation.show(visit.agent, None, 0)
+                address.clear()
+            shown = found
+
+        visit.follow(lambda: visit.doing_reads if self._has_graph else None, draw)
+        conversation, address = ConversationBox(), ui.element().classes("ts-problems ts-small")
