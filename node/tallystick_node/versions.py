@@ -34,6 +34,8 @@ class Since(enum.IntEnum):
     """Retention keeps the mutations that have begun the steps of runs."""
     MESSAGES_TO_RUNS = 9
     """A message can be for one run of an agent."""
+    KEYED_RETRIES = 9
+    """The retry of a run can have an idempotency key."""
     RUN_EDIT_TURNS = 9
     """The edits that runs make to one context take turns."""
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -22,7 +22,6 @@ from tallystick.http import limits
 from tallystick.http.need import Allow, Need, Reads
 from tallystick.http.store import Store
 from tallystick.runs.questions import Question, is_asked_by_tallystick
-from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import IfBusy
 
 COOKIE: Final = "tallystick"
@@ -62,9 +61,9 @@ class Auth:
         """Make a start that has been admitted, and return the id of its run."""
         return await start(if_busy)
 
-    async def retry(self, _request: Request, run: RunHandle[Any], /) -> None:
+    async def retry(self, _request: Request, store: Store, agent: str, run_id: str, key: str, /) -> None:
         """Make a retry that has been admitted."""
-        await run.retry()
+        await store.retry(await store.run(agent, run_id), key)
 
     async def close(self) -> None:
         """Close the clients that it has opened."""

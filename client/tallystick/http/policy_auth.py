@@ -23,7 +23,6 @@ from tallystick.http.policy import Policy
 from tallystick.http.store import OpenRun, Store
 from tallystick.runs.questions import Question, is_asked_by_tallystick
 from tallystick.runs.retries.failures import STEP_AFTER, call_after
-from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import IfBusy
 from tallystick.workflows.values import STATUSES, RunStatus
 
@@ -156,23 +155,23 @@ class PolicyAuth(Auth):
                 raise Undecided(error.message, metadata={"idempotency_key": started}) from error
             return started
 
-    async def retry(self, request: Request, run: RunHandle[Any]) -> None:
+    async def retry(self, request: Request, store: Store, agent: str, run_id: str, key: str) -> None:
         """Retry a run within the user's limit, unless its code may have undone something, as a refund does."""
-        stored, arguments = await self._store.run_with_arguments(run.agent, run.id)
+        stored, arguments = await store.run_with_arguments(agent, run_id)
         _require("retry a run that she may not start", self._policy.may_start(stored.workflow, arguments))
         if (status := STATUSES[stored.status]) is not RunStatus.FAILED:  # It might fail before the node gets the retry.
             raise Conflict(
-                f"run {run.id!r} is {status}, and only a failed run can be retried",
+                f"run {run_id!r} is {status}, and only a failed run can be retried",
                 reason=Reason.RUN_CONFLICT,
-                metadata={"run": run.id, "status": str(status)},
+                metadata={"run": run_id, "status": str(status)},
             )
-        async with aclosing(self._store.failures(stored)) as failures:
+        async with aclosing(store.failures(stored)) as failures:
             async for failure, count in failures:
                 _check_failure(failure)
                 _require(f"retry a team of more than {_CHECKED_RUNS} unfinished runs", count <= _CHECKED_RUNS)
         async with self._open_runs(request) as open_runs:
             self._check_limit(set(open_runs))
-            await self._store.retry(stored)
+            await store.retry(stored, key)
 
     @asynccontextmanager
     async def _open_runs(self, request: Request) -> AsyncIterator[list[OpenRun]]:

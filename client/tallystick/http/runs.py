@@ -141,10 +141,10 @@ async def cancel_run(
 
 
 @router.post("/v1/agents/{agent}/runs/{run}/retry", status_code=204)
-async def retry_run(request: Request, agent: Name, run: Name) -> None:
+async def retry_run(request: Request, agent: Name, run: Name, idempotency_key: IdempotencyKey = None) -> None:
     """Queue a failed run again, which keeps the results of its steps, or have a held run replayed."""
     store = await admit(request, Need("retry", agent, run=run))
-    await auth_of(request).retry(request, store.client.agent(agent).get_run(run))
+    await auth_of(request).retry(request, store, agent, run, idempotency_key or "")
 
 
 @router.get("/v1/agents/{agent}/runs/{run}/output", **STREAM_ROUTE)

@@ -799,9 +799,12 @@ class RetryRunRequest(_message.Message):
     AGENT_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     RETRIES_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     retries: _builtins.int
     """as the caller has read it; if it is higher by now, nothing happens"""
+    key: _builtins.str
+    """optional; if this run has been retried with it before, nothing happens"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     def __init__(
@@ -810,10 +813,11 @@ class RetryRunRequest(_message.Message):
         agent: _common_pb2.AgentRef | None = ...,
         id: _builtins.str = ...,
         retries: _builtins.int = ...,
+        key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "id", b"id", "retries", b"retries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "id", b"id", "key", b"key", "retries", b"retries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

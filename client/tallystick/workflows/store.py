@@ -275,9 +275,9 @@ class WorkflowStore:
             return call_after(await self.failure(run))
         return ""
 
-    async def queue_again(self, agent: str, run_id: str, retries: int) -> None:
-        """Retry a failed run, unless it has been retried more often than this by now."""
-        request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries)
+    async def queue_again(self, agent: str, run_id: str, retries: int, key: str = "") -> None:
+        """Retry a failed run, unless it has been retried more often than this by now, or with this key."""
+        request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries, key=key)
         await self.write(lambda stub: stub.RetryRun, request)
 
     async def failure(self, run: workflow_pb2.RunInfo) -> dict[str, Any]:

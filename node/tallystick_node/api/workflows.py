@@ -199,7 +199,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def RetryRun(self, request: pb.RetryRunRequest, context: Context) -> pb.RunResponse:
         await self._log.confirm_time(calls.timeout_s(context))  # As for a start with a time limit.
-        command = runs.RetryRun(self._log.unix_ms(), _target(request.agent), request.id, request.retries)
+        command = runs.RetryRun(self._log.unix_ms(), _target(request.agent), request.id, request.retries, request.key)
         return await self._submit(command, context)
 
     @calls.unary

@@ -64,6 +64,17 @@ async def test_a_held_run_has_its_divergence_and_a_retry_wakes_it(http, client):
     assert [each["divergence"] for each in await listed("queued")] == [None]
 
 
+async def test_a_retry_is_made_once_for_its_key(http, client):
+    await start(http, "r", "nobody")
+    retries = []
+    async with client.worker(greet):
+        for key in ("one", "one", "two"):
+            await http.get("agents/a/runs/r?wait_s=60")
+            assert (await http.post("agents/a/runs/r/retry", headers={"Idempotency-Key": key})).status_code == 204
+            retries.append((await http.get("agents/a/runs/r?wait_s=60")).json()["retries"])
+    assert retries == [1, 1, 2]
+
+
 async def test_runs_are_listed_cancelled_and_retried(http, client):
     await start(http, "later", "Ann", agent="b", delay_s=3600)
     await start(http, "dated", "Ann", agent="c", at="2999-01-01T00:00:00Z")

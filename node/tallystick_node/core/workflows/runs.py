@@ -289,16 +289,22 @@ class PassOnChanges:
 
 @dataclass(frozen=True, slots=True)
 class RetryRun:
-    """Queue a failed run again. `retries` is the number that the caller has seen, so a repetition does nothing."""
+    """Queue a failed run again. `retries` is the number that the caller has seen, so a repetition does nothing.
+
+    A caller that reads this number anew for each repetition identifies its request by `key`.
+    """
 
     time_unix_ms: int
     target: Target
     id: str
     retries: int
+    key: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
         check_label("id", self.id)
+        if self.key:
+            check_label("key", self.key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -554,7 +560,8 @@ def pass_on_changes(tables: Tables, command: PassOnChanges) -> Applied:
 
 def retry(tables: Tables, command: RetryRun) -> Applied:
     run, now = find_run(tables, command.target, command.id), command.time_unix_ms
-    if run.retries > command.retries:
+    subject = ("retry", str(run.number))
+    if run.retries > command.retries or not is_first_attempt(tables, command.key, subject):
         return Applied(RunsResult((run,), replayed=True))
     if run.status is not RunStatus.FAILED:
         raise Conflict(
@@ -572,6 +579,7 @@ def retry(tables: Tables, command: RetryRun) -> Applied:
             metadata={"run": run.id, "oldest_seq": str(anchor.point.seq)},
         )
     _check_queue_has_room(tables, run.target)
+    note_attempt(tables, command.key, subject)
     due_unix_ms = _end_of_queue(tables, run.target, now)
     run = run._replace(status=RunStatus.QUEUED, due_unix_ms=due_unix_ms, ended_unix_ms=0, deadline_unix_ms=0)
     tables.workflows.save_run(run._replace(retries=run.retries + 1, fruitless=0, has_timer=False))
