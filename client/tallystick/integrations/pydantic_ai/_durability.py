@@ -81,7 +81,14 @@ from tallystick.integrations.pydantic_ai._stamps import restore_stamps
 from tallystick.integrations.pydantic_ai._tool_outcomes import dump_as_shown, load_outcome
 from tallystick.integrations.pydantic_ai._turns import OPEN_TURN, OpenTurn, Outcome, note_result
 from tallystick.integrations.pydantic_ai._unsaved import note_finished
-from tallystick.integrations.pydantic_ai._unused_replies import check_finished, count_rejected, counted_if_cut, metered
+from tallystick.integrations.pydantic_ai._unused_replies import (
+    check_finished,
+    count_rejected,
+    count_reply,
+    counted_if_cut,
+    is_pending,
+    metered,
+)
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
@@ -267,6 +274,15 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         if (turn := OPEN_TURN.get()) and turn.place and turn.place.scope is scope:  # Nor may a cancelled turn.
             name += turn.place.id
         return durable.conversation_id_from_run_id(f"{name} {scope.counts.next(name)}")
+
+    async def durable_sleep(self, seconds: float) -> None:
+        """Wait for the next poll of a batch or a background reply. A long wait gives up the worker."""
+        scope, running = cast("Scope", CURRENT.get()), _RUNNING.get()
+        # The history of an earlier release has polls without the waits between them.
+        if running and (execution := execution_of(scope)) and not scope.run.replay.stored.has_old_calls:
+            await execution.sleep(max(seconds, 0), digest_of([running.loop.id, running.loop.last_reply]))
+        else:
+            await super().durable_sleep(seconds)
 
     def get_wrapper_model(self, model: Model) -> Model | None:
         return metered(model)
@@ -491,6 +507,7 @@ class _Step:
                 retry = options.tool
 
         spent, was_begun = None, is_tool and loop.has_begun(label, place)
+        sent = params.messages if isinstance(kind, durable.ModelRequestId) else ()
 
         async def attempt() -> object:
             nonlocal spent
@@ -522,8 +539,7 @@ class _Step:
                     error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
                 raise
             if isinstance(reply := getattr(result, "response", result), ModelResponse):
-                count_rejected(reply.failed_attempts or (), options)
-                options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
+                count_reply(reply, sent, options)
                 if isinstance(kind, durable.ModelRequestId):
                     _keep_if_final(reply)
                     if not kind.streaming:
@@ -563,7 +579,8 @@ class _Step:
             added += skipped
         result = load_outcome(codec, stored)
         if isinstance(reply := getattr(result, "response", result), ModelResponse):
-            added = RunUsage(requests=1) + reply.usage
+            if not is_pending(reply, sent):
+                added = RunUsage(requests=int(reply.state != "suspended")) + reply.usage
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
             if running := _RUNNING.get():
                 running.has_tool_calls, running.tool_places, running.outcomes = bool(reply.tool_calls), {}, {}
@@ -694,7 +711,7 @@ def _restore_requests(loop: Loop, ctx: RunContext[Any]) -> None:
 def _keep_if_final(reply: ModelResponse) -> None:
     """If a reply has used up a budget, the cancel comes before the agent gets it. A hook might have redacted it."""
     if running := _RUNNING.get():
-        is_final = reply.text and not (reply.tool_calls or running.is_unchecked)
+        is_final = reply.text and not (reply.tool_calls or running.is_unchecked or reply.state == "suspended")
         running.final_reply = reply if is_final else None
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
 from pydantic_ai.exceptions import ModelAPIError
-from pydantic_ai.messages import ModelRequestAttempt, ModelResponse
+from pydantic_ai.messages import ModelMessage, ModelRequestAttempt, ModelResponse
 from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
 
@@ -30,6 +30,8 @@ def counted_if_cut(model: str, options: LoopOptions) -> Iterator[None]:
 
 def check_finished(reply: ModelResponse, model: object) -> None:
     """Refuse a provider's stream without an end. Pydantic AI would take its fragment for the whole reply."""
+    if reply.state == "suspended":  # Pydantic AI asks for the rest.
+        return
     while isinstance(model, WrapperModel):
         model = model.wrapped
     has_end = "finish_reason" in (reply.provider_details or {}) or reply.finish_reason == "content_filter"
@@ -40,6 +42,22 @@ def check_finished(reply: ModelResponse, model: object) -> None:
     if reply.state == "incomplete" or not has_end:
         cause = unfinished_stream(reply.model_name or "", "pass stream=False to TallystickDurability")
         raise ModelAPIError(reply.model_name or "", str(cause)) from cause
+
+
+def is_pending(reply: ModelResponse, sent: Sequence[ModelMessage]) -> bool:
+    """Return whether a reply only says that the provider's job goes on. The job's last reply has all of its usage."""
+    if reply.state != "suspended":
+        return False
+    polled = (each.provider_response_id for each in sent[-1:] if isinstance(each, ModelResponse))
+    return not reply.usage.total_tokens or reply.provider_response_id in filter(None, polled)
+
+
+def count_reply(reply: ModelResponse, sent: Sequence[ModelMessage], options: LoopOptions) -> None:
+    """Add a reply and the attempts before it to the usage of its step."""
+    counted = [each for last in sent[-1:] if isinstance(last, ModelResponse) for each in last.failed_attempts or ()]
+    count_rejected((each for each in reply.failed_attempts or () if each not in counted), options)
+    if not is_pending(reply, sent):
+        options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
 
 
 def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions) -> None:
