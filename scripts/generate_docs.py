@@ -20,6 +20,7 @@ from typing import Final
 from scripts import generate_api, generate_limits, log_events
 from scripts.markdown_text import NOTE, byte_size, one_line, table
 from tallystick import errors
+from tallystick._warnings import WarningCode
 from tallystick.errors import REASONS, TallystickError
 from tallystick_node.config.settings import SETTINGS, AnySetting
 from tallystick_node.config.values import NodeConfig
@@ -41,6 +42,16 @@ a whole kind of failure, or look at the error's `reason` to handle a single case
 
 If you call the gRPC API directly, you get each error as a `google.rpc.ErrorInfo` with the domain `{domain}`. Specific
 advice is in its metadata, under the key `advice`.
+"""
+
+_WARNINGS_HEAD: Final = """## Warnings
+
+The client logs its warnings to the logger `tallystick` and its children. Each text ends with a code, as in
+`[NO_WORKER]`, and the log record has that code in its attribute `code`. Match on the code, since the wording may
+change. The texts in `RunInfo.warnings` end in the same way, unless a release before 0.5.0 has stored them.
+
+To hide one kind of warning, give your log handler a filter such as
+`lambda record: getattr(record, "code", "") != "AGENT_PAUSED"`.
 """
 
 _CONFIGURATION_HEAD: Final = """# Configuration of a node
@@ -123,13 +134,16 @@ def _says(path: Path, text: str) -> bool:
 
 def _errors_page() -> str:
     lines = [
-        NOTE.format(source="client/tallystick/errors.py"),
+        NOTE.format(source="client/tallystick/errors.py and _warnings.py"),
         _ERRORS_HEAD.format(domain=errors.ERROR_DOMAIN),
         "## Classes\n",
         *table(("class", "base class", "meaning"), _class_rows(TallystickError)),
         "",
         "## Reasons\n",
         *table(("reason", "class", "gRPC status", "what to do"), _reason_rows()),
+        "",
+        _WARNINGS_HEAD,
+        *table(("code", "meaning"), ((f"`{code.name}`", code.value) for code in WarningCode)),
     ]
     return "\n".join(lines) + "\n"
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from tallystick._blocking.portal import BorrowedPortal
 from tallystick._frameworks import is_in_new_agent
 from tallystick._util.caller_thread import running_loop
+from tallystick._warnings import WarningCode
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid
 from tallystick.runs.current import FRAMEWORK_LOOPS
@@ -89,7 +90,9 @@ class CurrentRun:
         if not scope.inside and FRAMEWORK_LOOPS.get():
             raise Invalid("each replay repeats hooks and output functions, so they have no effect_key. Call a step")
         if scope.effect_key is not None and is_in_new_agent(scope.context, counts_graphs=not CURRENT.is_narrowed):
-            scope.run.warn(_SHARED_KEY)  # The agent may show the error only to its model, and seem to succeed.
+            scope.run.warn(
+                _SHARED_KEY, code=WarningCode.CALL_REFUSED
+            )  # The agent may show the error only to its model, and seem to succeed.
             raise Invalid(_SHARED_KEY, metadata={"loop": ""})
         if scope.effect_key != "":
             return scope.effect_key

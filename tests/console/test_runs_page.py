@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.runs.scope import CURRENT
 from tallystick_node.console.paths import agent_path, overview_path
 from tests.console import demo_runs
@@ -157,7 +158,7 @@ def pay_with(note, *, effect_key):
 
 @tallystick.workflow
 def reworded(agent):
-    CURRENT.get().run.warn("mind the note")
+    CURRENT.get().run.warn("mind the note", code=WarningCode.WORKER_KEPT)
     return [pay_with(prompts[-1]), agent.receive()]
 
 

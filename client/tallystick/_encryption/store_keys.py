@@ -9,6 +9,7 @@ import re
 from pathlib import Path
 from typing import Final, NoReturn
 
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Denied, Invalid, Reason
 
 PLAIN: Final = "plain"
@@ -171,7 +172,10 @@ def _parse(name: str, given: object, field: str) -> bytes:
     except ValueError as error:
         raise Invalid(f"{name}{':' if given else ' is empty:'} {error}", metadata={"field": field}) from None
     if field == "store_key" and looks_like_password(given):  # data may depend on it already, so it isn't refused
-        logging.getLogger(__name__).warning(
-            "%s looks like a password, which can be guessed: change to a key of `openssl rand -base64 32`", name
+        warn(
+            logging.getLogger(__name__),
+            "%s looks like a password, which can be guessed: change to a key of `openssl rand -base64 32`",
+            name,
+            code=WarningCode.WEAK_KEY,
         )
     return key

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from tallystick._inspection.handlers import may_catch
 from tallystick._inspection.tasks import Survey, gather_around
+from tallystick._warnings import WarningCode, warn
 
 _LONG_S: Final = 60.0
 _IS_SAMPLE: Final = contextvars.ContextVar[None]("tallystick_sample")
@@ -41,12 +42,14 @@ def hold() -> bool:
 
     threading.Thread(target=contextvars.Context().run, args=(check,), name="tallystick-check", daemon=True).start()
     if (error := outcome.exception(_LONG_S)) is not None:
-        logger.warning(
+        warn(
+            logger,
             "Tallystick cannot see what workflows wait for on Python %s (%r). So runs keep their worker while they "
             "wait, `ask` with timeout_s=0 raises TimeoutError, and parallel tasks that could swap their results are "
             "not refused. Upgrade Tallystick, or use an earlier Python",
             sys.version.split()[0],
             error,
+            code=WarningCode.UNKNOWN_PYTHON,
         )
     return error is None
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tallystick._rpc.calls import Calls
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import TallystickError
 
 logger = logging.getLogger(__name__)
@@ -34,11 +35,13 @@ class Writer:
         """Warn once of each kind of write that may outlast the erasure of the run."""
         for what in [what for what, was_warned in list(self.unchecked.items()) if not was_warned]:
             self.unchecked[what] = True
-            logger.warning(
+            warn(
+                logger,
                 "a run in namespace %s that %s has lost its lease. Those writes are kept, so if the run's agent was "
                 "erased, look for its data there",
                 self.namespace,
                 what,
+                code=WarningCode.ERASURE_INCOMPLETE,
             )
 
 

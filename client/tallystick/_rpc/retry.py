@@ -25,6 +25,7 @@ from google.rpc import error_details_pb2, status_pb2
 from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
 from tallystick._rpc.repeating import AS_IT_IS
 from tallystick._util.printable import size
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import (
     ERROR_DOMAIN,
     Corrupt,
@@ -104,7 +105,13 @@ class OutageLog:
         """Log a failure, unless another was logged in the last `WARN_AFTER_S`."""
         if now_s >= self._quiet_until_s:
             self._quiet_until_s = now_s + WARN_AFTER_S
-            log.warning("a watch has had no answer for %g s, and keeps trying: %s", WARN_AFTER_S, error)
+            warn(
+                log,
+                "a watch has had no answer for %g s, and keeps trying: %s",
+                WARN_AFTER_S,
+                error,
+                code=WarningCode.STORE_UNREACHABLE,
+            )
 
 
 class Retry:

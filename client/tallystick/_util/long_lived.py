@@ -9,6 +9,8 @@ from functools import partial
 from types import TracebackType
 from typing import Final, Self
 
+from tallystick._warnings import WarningCode, with_code
+
 _RESTART_AFTER_S: Final = 0.5
 
 log = logging.getLogger(__name__)
@@ -96,7 +98,10 @@ class LongLivedTasks:
         if not self._is_running:  # The block is about to end, unless a timeout within it has cancelled the owner.
             task.get_loop().call_later(_RESTART_AFTER_S, self._on_end, name, task)
         elif restarts:
-            log.warning("task %r was cancelled unexpectedly; restarting it", name, extra={"event": "task_restarted"})
+            # The node runs this too, and each line of its log needs an `event`.
+            extra = {"event": "task_restarted", "code": WarningCode.TASK_RESTARTED.name}
+            text = with_code("task %r was cancelled unexpectedly; restarting it", WarningCode.TASK_RESTARTED)
+            log.warning(text, name, extra=extra)
             self._create(name, _RESTART_AFTER_S)
         else:
             self._group.create_task(_fail(name))

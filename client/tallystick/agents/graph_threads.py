@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from tallystick._model.log import Consistency
 from tallystick._model.thread_names import THREADS, owner_mark, prefix_of_threads
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Denied
 
 if TYPE_CHECKING:
@@ -29,7 +30,13 @@ async def find(client: Client, agent: str, timeout_s: float | None) -> list[list
     try:
         mark_of = {each.name: owner_mark(f"{THREADS}{each.name.split('/')[1]}/", agent) async for each in listed}
     except Denied:
-        logger.warning("this client may not list %s, so any LangGraph thread of agent %s isn't erased", THREADS, agent)
+        warn(
+            logger,
+            "this client may not list %s, so any LangGraph thread of agent %s isn't erased",
+            THREADS,
+            agent,
+            code=WarningCode.ERASURE_INCOMPLETE,
+        )
         return []
     marks = [name for name, mark in mark_of.items() if name == mark]
     others = [name for name, mark in mark_of.items() if name != mark and mark in mark_of]

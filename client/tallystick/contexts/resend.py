@@ -19,6 +19,7 @@ from typing import Final
 
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
+from tallystick._warnings import WarningCode, warn
 from tallystick.contexts import deletions
 from tallystick.contexts.lib0 import Reader, covers, read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES
@@ -173,20 +174,24 @@ class Resender:
         except AttemptError as attempt:
             self._on_failure(attempt.failure.error)
             return False
-        logger.warning(
+        warn(
+            logger,
             "%s lacked edits of the context %r, as it does after a restore; the local copy has supplied them",
             stream.endpoint.address,
             self._opening.context.name,
+            code=WarningCode.EDITS_MISSING,
         )
         return True
 
     def _on_failure(self, error: TallystickError) -> None:
         if self._status.resend_failure is None:
-            logger.warning(
+            warn(
+                logger,
                 "the cluster lacks edits of the context %r that the local copy has, and did not accept them. "
                 "This is tried again: %s",
                 self._opening.context.name,
                 error,
+                code=WarningCode.EDITS_MISSING,
             )
         self._status.resend_failure = error
         self._state.notify_waiters()

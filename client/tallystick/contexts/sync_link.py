@@ -32,6 +32,7 @@ from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Failure, wait_s
 from tallystick._shared.calls import ClientCalls
 from tallystick._util.long_lived import LongLivedTasks
+from tallystick._warnings import WarningCode, warn
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.leader_contact import Contact
 from tallystick.contexts.lib0 import read_state_vector
@@ -315,10 +316,12 @@ class SyncLink:
         if self._calls.runtime.clock() < self._patient_until_s:
             text = f"{stream.endpoint.address} has not yet received this client's last edits of the context"
             raise AttemptError(Failure(Unavailable(text, reason=Reason.BEHIND)))
-        logger.warning(
+        warn(
+            logger,
             "the context %r opens without edits that this client has made earlier, because no node in reach has them. "
             "They appear when such a node is back. To wait for them, open it with `after=` and the cursor of a `flush`",
             self._origin.ref.name,
+            code=WarningCode.EDITS_MISSING,
         )
 
     async def _check_reuse(self, info: context_pb2.ContextInfo, cursor: context_pb2.Cursor) -> None:
@@ -390,11 +393,13 @@ class _WantedSchema:
         if bool(wanted.get("strict")) != bool(stored.get("strict")):
             different.append('"strict"')
         if different:
-            logger.warning(
+            warn(
+                logger,
                 "context %r keeps its schema, which differs from the given one in: %s. Only valid new roots are added; "
                 "for other changes use a new root or context",
                 self._name,
                 ", ".join(different),
+                code=WarningCode.SCHEMA_KEPT,
             )
 
 

@@ -13,6 +13,7 @@ from starlette.responses import Response
 
 from tallystick import errors
 from tallystick._model.json import dumps
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Reason, TallystickError
 from tallystick.http.answers import HEADERS
 from tallystick.http.models import Problem
@@ -82,7 +83,7 @@ def problem_of(error: Exception) -> Problem:
     status = _BY_REASON.get(error.reason) or next(code for kind, code in _BY_CLASS.items() if isinstance(error, kind))
     if status not in _OF_SERVER:
         return _problem(status, error.reason, error.message, _ADVICE.get(error.reason, error.advice), error.metadata)
-    logger.warning("a request has failed: %s", error)
+    warn(logger, "a request has failed: %s", error, code=WarningCode.REQUEST_FAILED)
     key = {name: value for name, value in error.metadata.items() if name == "idempotency_key"}
     return _problem(status, error.reason, *_OF_SERVER[status], key)
 

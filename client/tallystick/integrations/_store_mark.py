@@ -13,6 +13,7 @@ from tallystick._client import Client
 from tallystick._model.log import Consistency
 from tallystick._model.names import NAME_CHARS, STORE_MARK
 from tallystick._shared.calls import calls_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Denied, StaleOwner, TallystickError
 from tallystick.v1 import common_pb2, lease_pb2
 
@@ -36,6 +37,6 @@ async def mark_prefix(client: Client, prefix: str) -> bool:
                 await calls.write(lambda node: node.leases.ReleaseLease, end, key="", timeout_s=None)
     except TallystickError as error:
         message = "the prefix %r could not be marked (%s), so pass it as --skip if you delete idle agents"
-        _logger.warning(message, prefix, error.reason)
+        warn(_logger, message, prefix, error.reason, code=WarningCode.MAINTENANCE_FAILED)
         return isinstance(error, Denied)
     return True

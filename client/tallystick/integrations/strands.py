@@ -17,6 +17,7 @@ from typing import Final, Self, cast
 from tallystick import ops
 from tallystick._client import Client
 from tallystick._model.names import NAME_CHARS, quote, unquote
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, NotFound, TallystickError
 from tallystick.integrations._connection import Connected, Connection, Store, Work
 from tallystick.integrations._values import pack, redacted_for_run, unpack
@@ -133,7 +134,13 @@ class TallystickStorage(Connected):
         except NotFound:
             pass  # deleted meanwhile
         except TallystickError as error:  # the write has succeeded, and the next compaction makes up for this one
-            logger.warning("older values of the agent %r were not removed: %s", agent.name, error)
+            warn(
+                logger,
+                "older values of the agent %r were not removed: %s",
+                agent.name,
+                error,
+                code=WarningCode.MAINTENANCE_FAILED,
+            )
 
     async def _read(self, key: str, client: Client) -> bytes | None:
         return cast("bytes | None", await _member(client, self._name(key), "/data"))

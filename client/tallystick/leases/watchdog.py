@@ -27,6 +27,7 @@ import grpc
 
 from tallystick._model.step_names import readable_name
 from tallystick._rpc.calls import Calls
+from tallystick._warnings import WarningCode, warn
 from tallystick.v1 import lease_pb2, lease_pb2_grpc
 
 CHECK_S: Final = 0.1
@@ -224,10 +225,12 @@ class Watchdog:
 def _report(step: _RunningStep, *, is_blocking: bool) -> None:
     if not step.is_reported:
         step.is_reported = True
-        log.warning(
+        warn(
+            log,
             "the event loop is blocked %s %s of agent %s, so a thread renews the lease. "
             "Move blocking calls into `await asyncio.to_thread(...)`",
             "by" if is_blocking else "during",
             "a workflow" if step.name == WORKFLOW else f"step {readable_name(step.name)}",
             step.renewal.request.agent.agent,
+            code=WarningCode.LOOP_BLOCKED,
         )

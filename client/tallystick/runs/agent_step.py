@@ -19,6 +19,7 @@ from tallystick._model.step_names import readable_name
 from tallystick._rpc.cancellation import Background
 from tallystick._util.context_variables import setting
 from tallystick._util.signatures import signature
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
 from tallystick.runs.current import CURRENT, IN_NAMED_STEP
 from tallystick.runs.identity import without_partial
@@ -119,11 +120,13 @@ async def _run_step(steps: Steps, name: str, call: _EffectCall, policy: StepPoli
 def warn_of_wait(step: tuple[str, str, str, str]) -> None:
     """Say why a call doesn't begin. `step` has its namespace, agent, branch and name."""
     _, agent, _, name = step
-    logger.warning(
+    warn(
+        logger,
         "step %s of agent %s waits until the same call has ended in another task, so that it doesn't run twice at "
         "once. A run leaves such a task behind if it can't interrupt it, as on a thread or under asyncio.shield",
         readable_name(name).partition(":")[0],  # The values of `once_per` stay out of the log.
         agent,
+        code=WarningCode.AGENT_BUSY,
     )
 
 

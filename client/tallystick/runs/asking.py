@@ -11,6 +11,7 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import id_in_workflow
+from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
 from tallystick.runs.identity import ASK, ONCE, call_name
 from tallystick.runs.log import returning
@@ -118,7 +119,7 @@ class Asking:
     async def _warn_if_answered(self, question: Question) -> None:
         if self.people and await self.people.is_answered(question):
             text = "question %s of agent %s was answered after the run had stopped waiting, so that answer isn't used"
-            logger.warning(text, question.id, question.agent)
+            warn(logger, text, question.id, question.agent, code=WarningCode.ANSWER_UNUSED)
 
     def _question_of(self, call: Call, value: JSON, schema: JSON) -> Question:
         """Of the equal questions with an id of the code's choice, only the run's first one gets that id as it is."""

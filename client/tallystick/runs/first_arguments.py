@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
 from tallystick.runs.log import StoredStep
@@ -58,19 +59,22 @@ async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepC
         replay.notes.warn(
             f"{call.label} is repeated with its effect_key, but with new arguments, because the earlier value of "
             f"{', '.join(incomplete)} had a secret, an excluded field or a field of a subclass that isn't stored. "
-            "Check which of the two calls the service has accepted"
+            "Check which of the two calls the service has accepted",
+            code=WarningCode.ARGUMENTS_DIFFER,
         )
     elif earlier is not None and (first := step_call.with_given(earlier)) is not step_call:
         variants.insert(0, first)
         if step_call.step.once_per:
             replay.notes.warn(
                 f"{call.label} is first tried with the arguments of an unfinished call for the same once_per, which "
-                "may have had its effect. They differ from this run's arguments, so check which of them were used"
+                "may have had its effect. They differ from this run's arguments, so check which of them were used",
+                code=WarningCode.ARGUMENTS_DIFFER,
             )
         else:
             replay.notes.warn(
                 f"{call.label} is first tried with the arguments of its unfinished call, which may have had its "
-                "effect. The code now passes other ones, so check which of them were used"
+                "effect. The code now passes other ones, so check which of them were used",
+                code=WarningCode.ARGUMENTS_DIFFER,
             )
 
     async def attempt(number: int) -> JSON:

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from tallystick._rpc.environment import Environment
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import ManagedLease
 from tallystick.leases.write_epoch import Upkeep, WriteEpoch
@@ -123,7 +124,13 @@ class RunLease:
                     epoch_now = (await lease.__aenter__()).epoch
             if epoch_now == epoch + 1 and not self._is_left:
                 self._lease = lease
-                log.warning("acquired the lease of agent %s again, after %s had run out", self._agent, after)
+                warn(
+                    log,
+                    "acquired the lease of agent %s again, after %s had run out",
+                    self._agent,
+                    after,
+                    code=WarningCode.LEASE_LOST,
+                )
                 return
             self._lost = StaleOwner(
                 f"the lease of agent {self._agent!r} ran out, and another client had it meanwhile",
@@ -159,7 +166,13 @@ class RunLease:
                 return lease
             if holder != waits_for:
                 waits_for = holder
-                log.warning("agent %s runs in %s: waiting until that ends", self._agent, place_of(holder))
+                warn(
+                    log,
+                    "agent %s runs in %s: waiting until that ends",
+                    self._agent,
+                    place_of(holder),
+                    code=WarningCode.AGENT_BUSY,
+                )
 
     @property
     def _held(self) -> ManagedLease:

@@ -20,6 +20,7 @@ from tallystick._model.json import JSON, JSONLike, decode, to_time
 from tallystick._model.step_names import ERROR, ERROR_CHARS, is_error
 from tallystick._util.caller_thread import Submit
 from tallystick._util.signatures import signature
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Denied, Invalid, Reason, TallystickError, Unavailable, Undecided
 from tallystick.leases.write_epoch import NO_LEASE, PauseGate
 from tallystick.runs.asking import Asking
@@ -406,12 +407,14 @@ class Runs:
             else:
                 self._writer.loaded = found.results
             await run.replay.load(earlier)
-            logger.warning(
+            warn(
+                logger,
                 "agent %s continues its run of %s from %s, with %d kept results; resume=False begins again",
                 self._agent.name,
                 function_name(function),
                 to_time(min(step.begun_unix_ms for step in earlier)).strftime("%Y-%m-%d %H:%M:%S UTC"),
                 sum(step.is_completed and not call_parts(step.name)[0].startswith(NOTE) for step in earlier),
+                code=WarningCode.RUN_CONTINUED,
             )
         else:
             self._agent.steps.forget()

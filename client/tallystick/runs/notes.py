@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode, with_code
 from tallystick.runs.identity import NOTE, call_name, call_parts
 from tallystick.runs.log import EarlierStep, RunLog, returning
 from tallystick.runs.pitfalls import warn_once
@@ -193,15 +194,15 @@ class Notes:
         inherited = earlier.value.get("names", ()) if earlier and earlier in self._unwritten else ()
         return self.add(kind, key, {**value, "names": [*inherited, *self.drop(filter(None, [earlier, *others]))]})
 
-    def warn(self, warning: str, key: str = "") -> None:
-        """Give the run a warning, and log it once in this process. The default key is the digest of the text."""
-        warn_once(warning)
-        self.add_warning(key or digest_of(warning), warning)
+    def warn(self, warning: str, key: str = "", *, code: WarningCode | None = None) -> None:
+        """Give the run a warning, and log it once in this process. The default key is the digest of `warning`."""
+        warn_once(warning, code=code)
+        self.add_warning(key or digest_of(warning), warning, code=code)
 
-    def add_warning(self, key: str, warning: str) -> None:
+    def add_warning(self, key: str, warning: str, *, code: WarningCode | None = None) -> None:
         """Give the run a warning that the caller logs, unless the run has one for this key."""
         if self.get(DIVERGED, key) is None:
-            self.add(DIVERGED, key, {"new": "", "warning": warning})
+            self.add(DIVERGED, key, {"new": "", "warning": with_code(warning, code)})
 
     def withdraw_warning(self, key: str) -> None:
         """Take back the warning with this key, if the run has one."""

@@ -32,6 +32,7 @@ from tallystick._model.log import Consistency
 from tallystick._model.owned_names import pause_request, prefix_of_pauses
 from tallystick._rpc.watch import follow, watch
 from tallystick._shared.calls import ClientCalls
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Compacted, Conflict, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, ManagedLease
 from tallystick.leases.write_epoch import PauseGate, Upkeep, WriteEpoch
@@ -272,7 +273,13 @@ class PauseGrants:
             with suppress(Conflict):  # a run was killed while it held this lease, which expires
                 async with leases.lease(leases.granted, WriteEpoch(), holder=grant):
                     self._granted = grant
-                log.warning("agent %s is paused by %s", leases.log.agent, place_of(asked.holder))
+                warn(
+                    log,
+                    "agent %s is paused by %s",
+                    leases.log.agent,
+                    place_of(asked.holder),
+                    code=WarningCode.AGENT_PAUSED,
+                )
 
 
 def _grant(request_epoch: int, lease_epoch: int) -> str:

@@ -4,6 +4,8 @@ import functools
 import logging
 from typing import Final
 
+from tallystick._warnings import WarningCode, warn
+
 _REMEMBERED: Final = 1000
 """The number of warnings that are remembered, so that they are not logged again."""
 
@@ -11,6 +13,6 @@ logger = logging.getLogger(__name__)
 
 
 @functools.lru_cache(maxsize=_REMEMBERED)
-def warn_once(text: str) -> None:
+def warn_once(text: str, *, code: WarningCode | None = None) -> None:
     """Log a warning, unless it was logged before."""
-    logger.warning("%s", text)
+    warn(logger, text, code=code)

@@ -32,6 +32,7 @@ from tallystick._model.shaped import text_with_shape, with_stored_shape, without
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
 from tallystick._shared.calls import ClientCalls
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.runs.identity import ONCE
@@ -304,7 +305,14 @@ class Questions:
         began_s = loop.time()
         answer = await self._store_and_wait(question, timeout_s)
         while problem := why_unfit(question, answer, check_type):
-            logger.warning("an answer to question %s of agent %s is dropped: %s", question.id, question.agent, problem)
+            warn(
+                logger,
+                "an answer to question %s of agent %s is dropped: %s",
+                question.id,
+                question.agent,
+                problem,
+                code=WarningCode.ANSWER_UNUSED,
+            )
             stored = await self.get(question.agent, question.id)
             await self.withdraw_same(question)
             again = replace(stored, problem=problem, dropped_answers=stored.dropped_answers + 1)

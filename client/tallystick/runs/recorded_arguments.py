@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick._model.digests import DIGEST_CHARS
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, decode, encode
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.history.diff_operations import MUTATION_BYTES
 from tallystick.runs.identity import function_in
@@ -137,11 +138,13 @@ class CallArguments:
                 return None
             recorded = await self._load(int(cause.removeprefix(_CAUSE).split()[0]))
         if recorded is None:
-            logger.warning(
+            warn(
+                logger,
                 "agent %s repeats step %s with its present arguments, because those that it began with can no longer "
                 "be read from the log. If the service refuses them, let retention keep more of the log",
                 self._agent.name,
                 name,
+                code=WarningCode.ARGUMENTS_DIFFER,
             )
             return None
         arguments, guard = cast("dict[str, JSON]", decode(recorded.text.encode())), self._results.guard

@@ -35,6 +35,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._model.log import Operation
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.call import Call
@@ -601,7 +602,17 @@ class Replay:
         if (pause_s := retry.pause_s(error, number, self._rng)) is None:
             return None
         text = "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s"
-        logger.warning(text, label, self._agent, error_line(error, self.guard), number, retry.attempts, pause_s)
+        warn(
+            logger,
+            text,
+            label,
+            self._agent,
+            error_line(error, self.guard),
+            number,
+            retry.attempts,
+            pause_s,
+            code=WarningCode.ATTEMPT_FAILED,
+        )
         return 0 if self.skips_pauses else pause_s
 
     async def attempt(

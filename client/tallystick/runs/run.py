@@ -17,6 +17,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._rpc.forks import forked_error
 from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
@@ -168,7 +169,8 @@ class Run:
                 f"{call.step.label} is a coroutine function, and this run is not on its event loop: "
                 "use tallystick.connect and `async def` without asyncio.run, or make it a plain function"
             )
-            self.warn(problem)  # A framework may catch the error, and tell only its model.
+            # A framework may catch the error, and tell only its model.
+            self.warn(problem, code=WarningCode.CALL_REFUSED)
             raise RuntimeError(problem)
         result = await self._call(scope.caller(is_thread=False), call, StepCall.run_async)
         return call.step.types.convert("return", result)
@@ -180,12 +182,14 @@ class Run:
             replay.notes.warn(
                 f"a thread of workflow {self.workflow} has called {step.label} after the workflow had ended, as a tool "
                 "may after a deadline, so that call wasn't made. If it is a cleanup, make it by hand, and move it into "
-                "the workflow"
+                "the workflow",
+                code=WarningCode.CALL_DROPPED,
             )
         elif self.has_ended and not self.workflow:  # `gather` leaves its other tasks running after an error.
             pitfalls.warn_once(
                 f"a task or thread has called {step.label} after its run had ended, so that call wasn't made. If it is "
-                "a cleanup, continue the run or make it by hand. asyncio.TaskGroup lets all its tasks clean up first"
+                "a cleanup, continue the run or make it by hand. asyncio.TaskGroup lets all its tasks clean up first",
+                code=WarningCode.CALL_DROPPED,
             )
         self.check_running()
         if step.takes_state and caller.scope.has_state:
@@ -402,11 +406,11 @@ class Run:
 
     # Checks of the code
 
-    def warn(self, warning: str) -> None:
+    def warn(self, warning: str, *, code: WarningCode | None = None) -> None:
         """Log a warning once, and give it to the run if that is a workflow's. Any thread may call this."""
-        pitfalls.warn_once(warning)
+        pitfalls.warn_once(warning, code=code)
         if self.workflow and not self.has_ended:
-            self.loop.call_soon_threadsafe(self.replay.notes.warn, warning)
+            self.loop.call_soon_threadsafe(lambda: self.replay.notes.warn(warning, code=code))
 
     def check_running(self) -> None:
         """Raise `RuntimeError` if the run has ended, as in a thread or task that it left behind."""

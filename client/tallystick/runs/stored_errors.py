@@ -25,6 +25,7 @@ from zoneinfo import ZoneInfo
 from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick._util.lazy_imports import import_pending
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.runs.common_types import in_zone
 from tallystick.runs.current import CURRENT
@@ -376,7 +377,8 @@ class _Remains:
         if (scope := CURRENT.get()) is not None:  # An error here would end a run that only logs the text.
             scope.run.warn(
                 f"a replay has got the text {text} from repr(), since that part of the error could not be stored. If "
-                "the run passes the text on, use str(error) instead, or catch the error inside the step"
+                "the run passes the text on, use str(error) instead, or catch the error inside the step",
+                code=WarningCode.ERROR_DIFFERS,
             )
         return text
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
 from tallystick.runs.identity import ASK
 from tallystick.runs.labels import is_of_program
@@ -41,7 +42,9 @@ def is_known_by_order(call: Call) -> bool:
 
 def warn_of_swap(call: Call) -> None:
     """Give the run one warning for all calls of this function."""
-    call.caller.scope.run.replay.notes.warn(swap_problem(call), digest_of(["swappable", call.label]))
+    call.caller.scope.run.replay.notes.warn(
+        swap_problem(call), digest_of(["swappable", call.label]), code=WarningCode.CALL_ORDER
+    )
 
 
 def swap_problem(call: Call, remedy: str = "") -> str:

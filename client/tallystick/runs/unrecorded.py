@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from tallystick._model.names import QUESTIONS
 from tallystick._rpc.calls import WRITE_CHECKS
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import CURRENT, IN_ADAPTER, IN_NAMED_STEP
 from tallystick.runs.refusals import refusal
@@ -52,7 +53,9 @@ def refuse_repeated(scope: Scope, what: str, remedy: str) -> None:
         f"{what} is refused, since a replay of the run would repeat it. {remedy}", reason=Reason.NOT_RECORDED
     )
     if scope.inside:
-        run.warn(error.message)  # A framework may catch the error, and tell only its model.
+        run.warn(
+            error.message, code=WarningCode.CALL_REFUSED
+        )  # A framework may catch the error, and tell only its model.
     raise refusal(scope, error)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
+from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, Reason
 from tallystick.runs.call import Call
 from tallystick.runs.labels import is_of_program, is_write
@@ -68,7 +69,8 @@ class AbandonedThreads:
             replay.notes.warn(
                 f"a thread has called {call.label} after the wait for it was cancelled, since nothing can "
                 "stop a thread. Unless that call is its cleanup, check the effect, and use a separate "
-                "asyncio.to_thread for each step"
+                "asyncio.to_thread for each step",
+                code=WarningCode.WORK_OUTLASTED,
             )
 
     @contextmanager

@@ -8,6 +8,7 @@ from typing import Final
 from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.current import FRAMEWORK_LOOPS
@@ -95,7 +96,7 @@ class CallOrder:
         """The run may be suspended before the error ends it, so a warning shows it, and keeps it for the replay."""
         run, problem = call.caller.scope.run, swap_problem(call, remedy)
         call.caller.scope.record_call(_next_name(call))  # In a replay, the rival that has made it is refused too.
-        run.replay.notes.warn(problem, _refusal_key(call))
+        run.replay.notes.warn(problem, _refusal_key(call), code=WarningCode.CALL_ORDER)
         write_notes_beside(run)
         return Invalid(problem)
 

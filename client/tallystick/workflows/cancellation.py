@@ -22,6 +22,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, EDIT_CONTEXT
 from tallystick.runs.notes import CANCELLED, Note
@@ -159,7 +160,8 @@ class Cancellation:
             self._notes.warn(
                 f"a run of workflow {self._stored.workflow} was cancelled or timed out during its replay, but has "
                 "returned before it got that cancel, so no cleanup has run. Check what it has left. A replay gets the "
-                "cancel at its next call, so use agent.sleep for timers, and put slow work into steps"
+                "cancel at its next call, so use agent.sleep for timers, and put slow work into steps",
+                code=WarningCode.CLEANUP_SKIPPED,
             )
 
     # The calls of the code
@@ -281,7 +283,13 @@ class Cancellation:
         # Unless a run is handed back, it is suspended only when its threads wait too, and those then unwind.
         only_waited = self._suspension.suspending is not None and not self._suspension.is_handed_back
         if self._jobs.pop(name) and not (is_meant or only_waited):
-            logger.warning("run %s no longer waits for a thread that step %s has started", self._stored.id, name)
+            warn(
+                logger,
+                "run %s no longer waits for a thread that step %s has started",
+                self._stored.id,
+                name,
+                code=WarningCode.WORK_OUTLASTED,
+            )
 
     async def wait_for_threads(self, *, is_cleanup: bool = False, since_s: float = 0) -> None:
         """Wait for the steps that work on threads.
@@ -308,7 +316,8 @@ class Cancellation:
                 self._notes.warn(
                     f"workflow {self._stored.workflow} has stopped waiting for a thread after {THREAD_STEPS_S:g} "
                     "seconds, so its cleanup or the agent's next run may have overtaken that thread. Check in which "
-                    "order their effects have happened"
+                    "order their effects have happened",
+                    code=WarningCode.WORK_OUTLASTED,
                 )
             await asyncio.wait([self._suspension.over], timeout=_LOOK_AGAIN_S)
 
@@ -578,7 +587,8 @@ class Cancellation:
         self._notes.warn(
             f"a cancelled run of workflow {self._stored.workflow} was executed again and did not come back to the "
             "place where it had been, so check whether a part of its cleanup was skipped. Either its code has changed, "
-            "or it waits for something outside steps: put slow work into steps, and use agent.sleep for timers"
+            "or it waits for something outside steps: put slow work into steps, and use agent.sleep for timers",
+            code=WarningCode.REPLAY_STRAYED,
         )
 
 

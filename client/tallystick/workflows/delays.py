@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
 from tallystick.runs.notes import DELAY, Note, Notes
 from tallystick.v1 import workflow_pb2
@@ -85,7 +86,14 @@ class Delays:
             until_unix_ms = now_unix_ms + round(NEWER_CODE_S * 1000)
             why = f"a worker doesn't know its arguments ({problem}), so it waits for one with newer code until"
             self._replace(_ARGUMENTS, until_unix_ms=until_unix_ms, why=why)
-            logger.warning("run %s of agent %s is left to a worker with newer code: %s", run.id, run.agent, problem)
+            warn(
+                logger,
+                "run %s of agent %s is left to a worker with newer code: %s",
+                run.id,
+                run.agent,
+                problem,
+                code=WarningCode.NO_WORKER,
+            )
         if now_unix_ms < until_unix_ms:
             wake_unix_ms = min(until_unix_ms, now_unix_ms + _OFFER_AGAIN_MS)
             self._suspension.is_handed_back = True  # Its code hasn't run, so a hold stays.

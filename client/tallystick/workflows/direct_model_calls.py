@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from tallystick._util.context_variables import setting
+from tallystick._warnings import WarningCode
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.scope import Scope
 from tallystick.runs.unrecorded import refuse_repeated
@@ -56,7 +57,7 @@ class DirectModelCalls:
         if self.captured and (conversation := self.captured.conversation) is not None:
             self.captured, new = None, conversation.messages[conversation.new_message_index :]
             if not self._suspension.calls and any(each.kind == "response" for each in new):
-                scope.run.replay.notes.warn(_warning(scope))
+                scope.run.replay.notes.warn(_warning(scope), code=WarningCode.USAGE_UNCOUNTED)
 
 
 def _refuse_if_direct(framework: str) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, cast
 
+from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope
@@ -65,7 +66,8 @@ class Ending:
         if self._has_returned and call.does_work and not scope.inside:
             warn_once(
                 f"workflow {scope.run.workflow} has returned before its call of {call.label} was finished, so that "
-                "call is dropped. Await or cancel its tasks before it returns"
+                "call is dropped. Await or cancel its tasks before it returns",
+                code=WarningCode.CALL_DROPPED,
             )
         if not scope.inside:  # Otherwise it may be on a thread for which the end waits.
             await self._suspension.before_making(scope)
@@ -96,7 +98,8 @@ class Ending:
                 scope.run.replay.notes.warn(
                     f"workflow {scope.run.workflow} has stopped waiting for step {call.label} {LAST_ATTEMPTS_S:g} "
                     "seconds after its function had ended, so that step's result and usage may be missing. Check its "
-                    "effect, and await or cancel the function's tasks, as asyncio.TaskGroup does"
+                    "effect, and await or cancel the function's tasks, as asyncio.TaskGroup does",
+                    code=WarningCode.WORK_OUTLASTED,
                 )
                 self.cancel()
                 return

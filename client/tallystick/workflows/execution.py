@@ -22,6 +22,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
 from tallystick.leases.watchdog import WORKFLOW
@@ -441,7 +442,7 @@ class Execution:
         if not isinstance(error, Exception):
             error = RuntimeError(f"workflow {self._workflow.name} ended with {type(error).__name__}")
         what = error_line(error, self._calls.guard, raised)
-        logger.warning("run %s of agent %s has failed with %s", self.id, self.agent[1], what)
+        warn(logger, "run %s of agent %s has failed with %s", self.id, self.agent[1], what, code=WarningCode.RUN_FAILED)
         if test := UNDER_TEST.get():
             test.errors[self.agent[1], self.id] = error
         return {"error": stored_error(error, self._calls.guard), **for_retry, "traceback": frames}
@@ -458,7 +459,7 @@ class Execution:
             for _ in range(WAKE_ITERATIONS):  # A task that has waited for those threads may withdraw its warning.
                 await asyncio.sleep(0)
             for warning in turn_warnings(each.value for each in notes):
-                warn_once(warning)
+                warn_once(warning, code=WarningCode.TURN_UNSAVED)
             await self._replay.notes.write()
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
@@ -486,7 +487,7 @@ class Execution:
         async with self.gate.write():  # A pause writes under the run's lease, which this ends.
             ended = await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
         for warning in budget_warnings(ended.run):
-            logger.warning("%s", warning)
+            warn(logger, warning, code=WarningCode.BUDGET_UNREPORTED)
         self.is_end_stored, self._writer.token = True, ""
         if self.claims:
             with suppress(TallystickError, TimeoutError):
@@ -532,14 +533,19 @@ class Execution:
     def _on_watcher_end(self, owner: asyncio.Task[object] | None, watcher: asyncio.Task[None]) -> None:
         """Give the run up after a stray cancel, or it would miss its deadline or the loss of its lease."""
         if watcher.cancelled() and not self.suspension.over.done() and owner is not None and not owner.cancelling():
-            logger.warning("other code cancelled a task of run %s, which is left to be recovered", self.id)
+            warn(
+                logger,
+                "other code cancelled a task of run %s, which is left to be recovered",
+                self.id,
+                code=WarningCode.RUN_INTERRUPTED,
+            )
             self.abandon()
 
     async def _watch_lease(self) -> None:
         if await self._lease.wait_lost() and self.suspension.suspending is None:
             if not (self.suspension.over.done() or self.run.has_ended or self._calls.closed):
                 text = "run %s of agent %s has lost its lease, which was ended by force or not renewed in time"
-                logger.warning(text, self.id, self.agent[1])
+                warn(logger, text, self.id, self.agent[1], code=WarningCode.LEASE_LOST)
             self.abandon()
 
     async def _watch_deadline(self) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Refused
 from tallystick.runs.retries.failures import Failure
 from tallystick.v1 import workflow_pb2
@@ -80,4 +81,12 @@ class FailedChildren:
             if run.status == workflow_pb2.RUN_STATUS_FAILED and (run.retries == retries or is_unlisted):
                 await self._store.retry(agent, run_id, run.retries)
         except Refused as error:
-            logger.warning("run %s cannot retry its child %s of agent %s: %s", self._parent.id, run_id, agent, error)
+            warn(
+                logger,
+                "run %s cannot retry its child %s of agent %s: %s",
+                self._parent.id,
+                run_id,
+                agent,
+                error,
+                code=WarningCode.CHILD_UNREACHED,
+            )

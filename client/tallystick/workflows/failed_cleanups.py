@@ -6,6 +6,7 @@ import asyncio
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
 from tallystick.runs.races.contestants import contestants_around
@@ -44,7 +45,8 @@ class FailedCleanups:
                 run.replay.notes.warn(
                     f"workflow {run.workflow} has stopped waiting for a cancelled task after {CANCELLED_TASKS_S:g} "
                     "seconds, so its cleanup may be incomplete. Check what it has left, and use asyncio.TaskGroup for "
-                    "tasks whose cleanup takes longer"
+                    "tasks whose cleanup takes longer",
+                    code=WarningCode.CLEANUP_FAILED,
                 )
                 return
             ended, _ = await asyncio.wait(tasks, timeout=_LOOK_AGAIN_S)  # No event says that a cancel was undone.
@@ -57,7 +59,8 @@ class FailedCleanups:
         self._failed = {label: each for label, each in self._failed.items() if each[1] not in causes}
         scope.run.replay.notes.warn(
             f"a cancelled task of workflow {scope.run.workflow} has ended with {type(error).__name__}, so its cleanup "
-            "may be incomplete. Check what it has left, and use asyncio.TaskGroup if such an error should fail the run"
+            "may be incomplete. Check what it has left, and use asyncio.TaskGroup if such an error should fail the run",
+            code=WarningCode.CLEANUP_FAILED,
         )
 
     def warn(self) -> None:
@@ -76,14 +79,16 @@ def check_cleanup_call(call: Call, error: BaseException | None, *, is_run_cancel
         if is_in_tool:  # LangGraph cancels a task several times.
             scope.run.replay.notes.warn(
                 f"{outer} was cut off, and another cancel has stopped the call of {call.label} in its cleanup. Check "
-                "what it has left, and move that cleanup into the workflow"
+                "what it has left, and move that cleanup into the workflow",
+                code=WarningCode.CLEANUP_SKIPPED,
             )
     elif isinstance(error, Exception) and (call.is_in_loser or (is_in_tool and is_run_cancelled)):
         _warn(scope, call.label, error)
     elif is_in_tool and not (is_run_cancelled or call.is_in_loser):
         scope.run.replay.notes.warn(
             f"{outer} was cut off, and has called {call.label} in its cleanup. If that undid its earlier steps, a "
-            "retry still counts them as done, so start a new run instead"
+            "retry still counts them as done, so start a new run instead",
+            code=WarningCode.STEPS_UNDONE,
         )
 
 
@@ -105,4 +110,8 @@ def _warn(scope: Scope, label: str, error: Exception) -> None:
         "cancelled work has left"
     )
     # The steps around it end with the same error.
-    scope.run.replay.notes.warn(warning, digest_of(["failed cleanup", scope.chain[1].id if scope.inside else label]))
+    scope.run.replay.notes.warn(
+        warning,
+        digest_of(["failed cleanup", scope.chain[1].id if scope.inside else label]),
+        code=WarningCode.CLEANUP_FAILED,
+    )

@@ -17,6 +17,7 @@ from tallystick._model.shaped import with_shape, without_shape
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
+from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Compacted, Conflict, Denied, Invalid, Reason, Refused, TallystickError
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.former_calls import Values
@@ -124,7 +125,8 @@ class RunHandle[ResultT]:
         """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
         found = await self._store.get(self._agent, self._id)
         run, info = found.run, await self._store.info(found.run, found.now_unix_ms, is_paused=found.is_paused)
-        info = replace(info, warnings=(*await self._store.warnings(run), *budget_warnings(run)))
+        unreported = [with_code(each, WarningCode.BUDGET_UNREPORTED) for each in budget_warnings(run)]
+        info = replace(info, warnings=(*await self._store.warnings(run), *unreported))
         info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
         if info.status is RunStatus.WAITING and (held := await self._first_held(run)):
             return replace(info, detail=f"{info.detail}; run {held.id} of agent {held.agent} is held")
@@ -205,11 +207,13 @@ class RunHandle[ResultT]:
                 with suppress(Denied):  # The node knows the ids of the code's choice only while the run waits for them.
                     await store.questions.withdraw(self._agent, run=steps_name(answer.run.token))
             if answer.run.status == workflow_pb2.RUN_STATUS_FAILED and not (descendants or CURRENT.get()):
-                logger.warning(
+                warn(
+                    logger,
                     "run %s of agent %s has already failed, so the cancel hasn't stopped any run that it has started. "
                     "To stop those, cancel it with descendants=True or --descendants",
                     self._id,
                     self._agent,
+                    code=WarningCode.CHILD_UNREACHED,
                 )
 
         await recorded("run.cancel", [self._agent, self._id, force, *(["descendants"] if descendants else [])], write)
@@ -402,7 +406,8 @@ class RunHandle[ResultT]:
                 why = why_unserved(found.run.workflow, found.run.takers)
                 warn_once(
                     f"a run of workflow {found.run.workflow} is waited for, but {why}. Start a worker with "
-                    "client.worker or `tallystick work`"
+                    "client.worker or `tallystick work`",
+                    code=WarningCode.NO_WORKER,
                 )
 
     async def _ended_unix_ms(self) -> int:
@@ -442,7 +447,8 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
     if execution is not None and not request.HasField("parent"):
         warn_once(
             f"a workflow starts {request.workflow} in another namespace or store ({store.namespace}), so that run is "
-            "not its child: no cancel or retry reaches it, and its usage isn't added"
+            "not its child: no cancel or retry reaches it, and its usage isn't added",
+            code=WarningCode.CHILD_UNREACHED,
         )
 
     async def write(key: str) -> JSON:
@@ -528,7 +534,8 @@ async def schedule(
         if overdue and (overdue.cron, overdue.timezone) != (info.cron, info.timezone):
             warn_once(
                 f"schedule {name!r} of agent {ref.agent} has got other times while it was overdue, so the run that "
-                f"was due at {overdue.due.isoformat()} may not have been started. If you need it, start it yourself"
+                f"was due at {overdue.due.isoformat()} may not have been started. If you need it, start it yourself",
+                code=WarningCode.RUN_NOT_STARTED,
             )
         return info.SerializeToString()
 

@@ -15,6 +15,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import DIVERGENCE, NEEDS_ID, id_of_hold
 from tallystick._model.shaped import without_shape
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import NotFound, TallystickError
 from tallystick.runs.divergence import Difference
 from tallystick.runs.dry_runs import is_dry_run
@@ -100,7 +101,14 @@ class Hold:
             now_unix_ms = await self._waits.now_unix_ms()
             questions = [await self._ask(difference, now_unix_ms), *await self._open_questions()]
         except TallystickError as error:
-            logger.warning("run %s of agent %s is left to be recovered: %s", self._stored.id, self._stored.agent, error)
+            warn(
+                logger,
+                "run %s of agent %s is left to be recovered: %s",
+                self._stored.id,
+                self._stored.agent,
+                error,
+                code=WarningCode.RUN_INTERRUPTED,
+            )
             self._suspension.abandon()
         else:
             until_unix_ms = now_unix_ms + round(HOLD_S * 1000) if has_timer else 0
@@ -125,7 +133,7 @@ class Hold:
         note = self._notes.add(HELD, _KEY, {"facts": facts, "choices": choices})
         await self._notes.write()
         _, agent, branch = self._run.agent
-        logger.warning("run %s of agent %s is held. %s", self._stored.id, agent, found.message)
+        warn(logger, "run %s of agent %s is held. %s", self._stored.id, agent, found.message, code=WarningCode.RUN_HELD)
         needs_id = self._notes.has_any(DECIDED) or self._notes.get(HELD, _HAD_DECISION) is not None
         schema: JSON = {"type": "string", "enum": [*choices], NEEDS_ID: needs_id, DIVERGENCE: facts}
         question = Question(self._id(note), agent, branch, self._run.name, found.message, schema, now_unix_ms)

@@ -11,6 +11,7 @@ from typing import Final
 
 import orjson
 
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Denied, Invalid, QuotaExceeded, Reason, Refused, StaleOwner, TallystickError
 from tallystick.runs.large_results import find_payloads
 from tallystick.runs.log import DeferredBegin
@@ -104,7 +105,14 @@ class Output:
 
     def was_refused(self, batch: workflow_pb2.OutputBatch, error: Refused) -> None:
         """Drop a batch that the node would refuse in every execution. The steps that have emitted it get the error."""
-        logger.warning("the store has refused output of run %s of agent %s: %s", self._run.id, self._run.agent, error)
+        warn(
+            logger,
+            "the store has refused output of run %s of agent %s: %s",
+            self._run.id,
+            self._run.agent,
+            error,
+            code=WarningCode.OUTPUT_LOST,
+        )
         self._refusals.update({event.step: error for event in batch.events if event.attempt})
         self.sent(is_stored=True)
 

@@ -12,6 +12,7 @@ from typing import Final
 from tallystick._model.json import check_text, to_time
 from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.step_names import readable_name
+from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.limits.limit_block import BLOCK
@@ -112,7 +113,8 @@ class WorkflowPermits(Permits):
             warn_once(
                 f"a run of agent {self.ref.agent} was ended by force or has lost its lease while it worked under limit "
                 f"{permit.limit.name!r}. A thread or a request doesn't stop at once, so other runs may exceed that "
-                "limit. A cancel without `force` keeps the permit until the work has ended"
+                "limit. A cancel without `force` keeps the permit until the work has ended",
+                code=WarningCode.LIMIT_EXCEEDED,
             )
         if permit.is_held and (job := self._open_job(permit)):
             job.add_done_callback(lambda _: self._release_from_thread(permit))
@@ -139,7 +141,8 @@ class WorkflowPermits(Permits):
             if block.is_held:
                 warn_once(
                     f"a call can't get a permit of limit {permit.limit.name!r} before the block around it has ended. "
-                    "If it runs in the background, start it after the block"
+                    "If it runs in the background, start it after the block",
+                    code=WarningCode.PERMIT_DELAYED,
                 )
                 ended = self._outlasted.setdefault(block, asyncio.Event())
                 self._cancellation.rests(call)

@@ -10,6 +10,7 @@ import logging
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD
 from tallystick.runs.notes import DIVERGED
@@ -48,5 +49,5 @@ class Restore:
             "choose other calls, which get new effect keys or the keys of different calls. Check at your services "
             "whether an effect of this run or its children has happened twice, or has got the result of another call"
         )
-        logger.warning("%s", warning)
-        notes.add_warning(key, warning)
+        warn(logger, warning, code=WarningCode.STORE_RESTORED)
+        notes.add_warning(key, warning, code=WarningCode.STORE_RESTORED)

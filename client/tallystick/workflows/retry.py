@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode, warn
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import RESULT
 from tallystick.runs.labels import is_write
@@ -57,11 +58,12 @@ class Retry:
                 self._replay.notes.warn(
                     f"{effect} has failed in an `except` or `finally` block, but may have taken effect. A retry "
                     "repeats the call that had led there, so check that effect first. If it was a fallback, let its "
-                    "own error end the run, and a retry will continue with it"
+                    "own error end the run, and a retry will continue with it",
+                    code=WarningCode.FALLBACK_REPEATED,
                 )
             notes = self._to_forget(error, repeated, replaced)
             if step := fallback_among(notes):
-                self._replay.notes.warn(FALLBACK_WARNING.format(step))
+                self._replay.notes.warn(FALLBACK_WARNING.format(step), code=WarningCode.FALLBACK_REPEATED)
             fields["forget"] = [*self._replay.notes.drop([*notes, *cuts_behind(self._scope, error)])]
             self._replay.after_error(self._scope).note_calls(notes)
             fields |= await self._children.that_ended(repeated)
@@ -91,17 +93,20 @@ class Retry:
             default=0,
         )
         if effect_seq:
-            logger.warning(
+            warn(
+                logger,
                 "run %s has failed on a worker of an older version, and has made an effect between its errors. That "
                 "may have been a fallback, so this retry keeps the errors before it. If the run fails with one of "
                 "them, retry it once more",
                 self._run_id,
+                code=WarningCode.RETRY_INCOMPLETE,
             )
         kept = [note for note in notes if note.kind == FAILURE and note.seq < effect_seq]
         if any(each.seq > seqs[len(kept)] for each in between):
             self._replay.notes.warn(
                 "a run that has failed on a worker of an older version repeats several failed calls in its retry. If "
-                "one of them was the fallback for another, check whether both have happened"
+                "one of them was the fallback for another, check whether both have happened",
+                code=WarningCode.FALLBACK_REPEATED,
             )
         return [note for note in notes if note not in kept]
 
@@ -121,9 +126,11 @@ class Retry:
 
     def _warn_of_futile_retry(self) -> None:
         if self._replay.retries and not self._replay.made_labels:
-            logger.warning(
+            warn(
+                logger,
                 "the retry of run %s has made no call again, since its error doesn't come from a failed call. If your "
                 "code replaces a call's error, raise the new one `from` it. Otherwise, change the code or start a new "
                 "run",
                 self._run_id,
+                code=WarningCode.RETRY_INCOMPLETE,
             )

@@ -20,6 +20,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text, pointer
 from tallystick._model.log import Consistency, Operation
 from tallystick._model.root_names import check_root_name
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs.call import Call
 from tallystick.runs.notes import CLAIM, Note
@@ -120,7 +121,8 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
             if former and former.number != run.number:
                 execution.run.replay.notes.warn(
                     f"this run has taken over the task {task!r}, which run {former.id!r} of agent {former.agent!r} "
-                    "left unfinished. It has its own effect keys, so check whether it repeats an effect of that run"
+                    "left unfinished. It has its own effect keys, so check whether it repeats an effect of that run",
+                    code=WarningCode.EFFECT_REPEATED,
                 )
                 await execution.run.replay.notes.write()
             return {"log": log, "holder": own.holder, "epoch": own.epoch, "retries": run.retries}

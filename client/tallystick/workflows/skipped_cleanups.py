@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.lanes import LANE, Lane
@@ -54,7 +55,8 @@ class SkippedCleanups:
                 replay.notes.warn(
                     f"blocking code has got a cancel in its call of {call.label}, so that call wasn't made. If it is a "
                     "cleanup in a `finally` block, make it by hand, and end the `try` block with a call such as "
-                    "agent.now(). Any other call is meant to be left out"
+                    "agent.now(). Any other call is meant to be left out",
+                    code=WarningCode.CLEANUP_SKIPPED,
                 )
         elif _handles_error(call) and (may_undo or not FRAMEWORK_LOOPS.get()):
             self._in_handler = call.label
@@ -69,18 +71,22 @@ class SkippedCleanups:
         """Call this if the run ends as cancelled. Most such calls are no cleanup, so the run itself gets no warning."""
         start = f"the cancel of run {run_id} of agent {agent} has interrupted"
         if self._in_handler:
-            logger.warning(
+            warn(
+                logger,
                 "%s %s while the code was handling an error, so the rest of that `except` or `finally` block was "
                 "skipped. If the block is a cleanup, finish it by hand",
                 start,
                 self._in_handler,
+                code=WarningCode.CLEANUP_SKIPPED,
             )
         if self._interrupted_effects:
-            logger.warning(
+            warn(
+                logger,
                 "%s %s, so check whether that has taken effect. If it is a cleanup in a `finally` block, finish the "
                 "block by hand",
                 start,
                 " and ".join(sorted(self._interrupted_effects)),
+                code=WarningCode.CLEANUP_SKIPPED,
             )
 
     async def warn_of_left_tasks(self, scope: Scope) -> None:
@@ -93,6 +99,7 @@ class SkippedCleanups:
                 "any cleanup of that task hasn't run. A retry continues the task. To let it clean up at once, use "
                 "asyncio.TaskGroup, or give `gather` the argument return_exceptions=True",
                 LEFT_TASKS_KEY,
+                code=WarningCode.CLEANUP_SKIPPED,
             )
 
     def _left_effect(self, replay: Replay) -> str:

@@ -24,6 +24,7 @@ from tallystick._rpc.calls import Answer
 from tallystick._rpc.for_run import for_run
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
+from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.identity import NOTE
@@ -240,7 +241,7 @@ class WorkflowStore:
             raise other_options(started.run.agent, started.run.id)
         if started.replayed and request.if_busy == workflow_pb2.IF_BUSY_REPLACE and started.run.cancel:
             hint = "run %s of agent %s was cancelled or replaced, so a start with its id does nothing. Use another id"
-            logger.warning(hint, started.run.id, started.run.agent)
+            warn(logger, hint, started.run.id, started.run.agent, code=WarningCode.RUN_NOT_STARTED)
         return started
 
     async def _equal_run(self, request: workflow_pb2.StartRunRequest, text: bytes) -> workflow_pb2.RunResponse | None:
@@ -258,7 +259,8 @@ class WorkflowStore:
         cleanup = await self.cleanup_of(agent, run_id)
         await self.queue_again(agent, run_id, retries)
         if cleanup:
-            logger.warning(
+            warn(
+                logger,
                 "run %s of agent %s called %s after the error that ended it. The retry is right if that call belongs "
                 "to another item of a batch, or to a fallback whose own error has ended the run. But if it undid "
                 "earlier steps, a retry still counts them as done, so start a new run instead, and end such a saga "
@@ -266,6 +268,7 @@ class WorkflowStore:
                 run_id,
                 agent,
                 cleanup,
+                code=WarningCode.STEPS_UNDONE,
             )
 
     async def cleanup_of(self, agent: str, run_id: str) -> str:
@@ -359,7 +362,14 @@ class WorkflowStore:
             error = rebuilt_error(stored["error"], note)
             mark_final(error)
             if warning := size_warning(stored["error"]):
-                logger.warning("run %s of agent %s has failed, and %s", run.id, run.agent, warning)
+                warn(
+                    logger,
+                    "run %s of agent %s has failed, and %s",
+                    run.id,
+                    run.agent,
+                    warning,
+                    code=WarningCode.ERROR_DIFFERS,
+                )
             return error
         return WorkersLost(
             f"run {run.id!r} of agent {run.agent!r} has lost {stored['lost_workers']} workers without completing a "
@@ -380,7 +390,8 @@ class WorkflowStore:
         notes: dict[str, Any] = {step.name: step.result async for step in listed if isinstance(step.result, dict)}
         gone = {name for note in notes.values() for name in note.get("names", ())}
         values = [note for name, note in notes.items() if name not in gone]
-        lost = turn_warnings(values) if STATUSES[run.status].has_ended else []
+        turns = turn_warnings(values) if STATUSES[run.status].has_ended else []
+        lost = [with_code(each, WarningCode.TURN_UNSAVED) for each in turns]
         return tuple(dict.fromkeys([*(str(each["warning"]) for each in values if "warning" in each), *lost]))
 
     async def runs(

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
@@ -413,11 +414,13 @@ class Suspension:
         if is_own or (isinstance(error, Unavailable | Undecided) and not is_ordinary(error)):
             if not self.over.done():
                 run = self._stored
-                logger.warning(
+                warn(
+                    logger,
                     "run %s of agent %s is left to be recovered, unless it was ended by force: %s",
                     run.id,
                     run.agent,
                     error,
+                    code=WarningCode.RUN_INTERRUPTED,
                 )
             self.abandon()
             raise suspended() from None
@@ -502,7 +505,8 @@ class Suspension:
         if self._code.survey().has_time_limit():
             warn_once(
                 f"workflow {self._stored.workflow} waits under a time limit of asyncio or of a future, so it keeps "
-                "its worker, and a later execution doesn't remember the timeout. Use timeout_s instead"
+                "its worker, and a later execution doesn't remember the timeout. Use timeout_s instead",
+                code=WarningCode.WORKER_KEPT,
             )
         elif self._awake_looks == _AWAKE_LOOKS and self._code.survey().is_any_at_work():
             with outside_runs():
@@ -519,7 +523,7 @@ class Suspension:
             "replace it with a tallystick.Limit. Put slow work into steps, use agent.sleep for timers, and use "
             "asyncio.TaskGroup around long waits"
         )
-        self._notes.warn(warning, digest_of(["long wait"]))
+        self._notes.warn(warning, digest_of(["long wait"]), code=WarningCode.WORKER_KEPT)
         with suppress(TallystickError, Suspended):  # The run's next write tries again.
             await self._notes.write()
 

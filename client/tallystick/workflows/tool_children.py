@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope
 from tallystick.workflows.store import WorkflowStore
@@ -38,6 +39,7 @@ class ToolChildren:
         if workflows := {run.workflow async for run in self._store.get_many(names) if run and run.cancel}:
             self._notes.warn(
                 f"this run's cancel has also cancelled a run of {', '.join(sorted(workflows))} that a finished tool "
-                "had started, and the model doesn't know that. Start that run again if it is still needed"
+                "had started, and the model doesn't know that. Start that run again if it is still needed",
+                code=WarningCode.CHILD_CANCELLED,
             )
             await self._notes.write()

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._util.context_variables import setting
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import FRAMEWORK_LOOPS, OWN_COUNTS
 from tallystick.runs.pitfalls import warn_once
@@ -57,9 +58,11 @@ def watching_calls(scope: Scope, label: str, *, has_budget: bool, has_limit: boo
         )
         if has_budget:
             raise refusal(scope, Invalid(warning, reason=Reason.UNCOUNTED_USAGE, metadata={"field": "budget"}))
-        warn_once(warning)
+        warn_once(warning, code=WarningCode.USAGE_UNCOUNTED)
         if scope.run.workflow and not scope.run.has_ended:
-            scope.run.replay.notes.add_warning(digest_of(["uncounted", label, name]), warning)
+            scope.run.replay.notes.add_warning(
+                digest_of(["uncounted", label, name]), warning, code=WarningCode.USAGE_UNCOUNTED
+            )
 
 
 def counts_models(budgeted: Iterable[str]) -> bool:

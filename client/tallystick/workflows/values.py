@@ -88,7 +88,8 @@ class RunInfo:
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
         warnings: say where a cleanup may have been skipped, why a long wait has kept its worker, or which figures of
-            its budget the run has never reported, for example. `Client.runs` leaves them out.
+            its budget the run has never reported, for example. Each ends with its code, as in `[WORKER_KEPT]`,
+            unless a release before 0.5.0 has stored it. `Client.runs` leaves them out.
         divergence: how the code differs from the history of a run that is held; otherwise None.
         resolve_commands: the command lines that decide about that hold, one for each decision that it offers.
     """

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import asked_key
+from tallystick._warnings import WarningCode
 from tallystick.errors import NotFound
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.call import Call
@@ -157,7 +158,8 @@ class Waits:
         if lent and lent[-1].name == scope.inside and not self._cancellation.is_delivered:
             self._replay.notes.warn(
                 f"{label} continued before its wait was over, so it had no permit of limit {lent[-1].limit.name!r}. "
-                "End the wait with its timeout_s or with agent.first, and put the work beside it into a step"
+                "End the wait with its timeout_s or with agent.first, and put the work beside it into a step",
+                code=WarningCode.LIMIT_EXCEEDED,
             )
 
     async def sleep(self, until: datetime | Duration, key: str) -> None:

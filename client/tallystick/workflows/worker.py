@@ -17,6 +17,7 @@ from tallystick._model.names import JOURNAL_CLAIM
 from tallystick._model.question_names import is_hold
 from tallystick._rpc.retry import wait_s
 from tallystick._util.long_lived import LongLivedTasks
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.lease import holder_name
@@ -236,7 +237,11 @@ class Worker:
         ) as news:
             async for new in news:
                 if new.is_paused and not was_paused:
-                    logger.warning("the store was restored, and starts no run until `tallystick run resume`")
+                    warn(
+                        logger,
+                        "the store was restored, and starts no run until `tallystick run resume`",
+                        code=WarningCode.STORE_RESTORED,
+                    )
                 was_paused = new.is_paused
                 self._in_contact_s = self._calls.runtime.clock() - new.header.age_ms / 1000
                 self._has_work = self._is_work_announced = new.has_work
@@ -323,7 +328,14 @@ class Worker:
             async with pauses.granting(execution.gate, is_claimed=execution.is_free_of_pause):
                 await execution.execute()
         except TallystickError as error:
-            logger.warning("run %s of agent %s is left to be recovered: %s", execution.id, execution.agent[1], error)
+            warn(
+                logger,
+                "run %s of agent %s is left to be recovered: %s",
+                execution.id,
+                execution.agent[1],
+                error,
+                code=WarningCode.RUN_INTERRUPTED,
+            )
         finally:
             lease.lose()
         await execution.give_back()
@@ -368,7 +380,13 @@ class Worker:
                 request = lease_pb2.ReleaseLeaseRequest(agent=store.ref(run.agent), epoch=run.epoch, actor=store.actor)
                 with suppress(Refused):  # Another worker was faster.
                     await self._calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=None)
-                    logger.warning("run %s of agent %s has lost its worker, whose process has ended", run.id, run.agent)
+                    warn(
+                        logger,
+                        "run %s of agent %s has lost its worker, whose process has ended",
+                        run.id,
+                        run.agent,
+                        code=WarningCode.RUN_INTERRUPTED,
+                    )
 
 
 class _RunHere(RunHandle[JSON]):
@@ -456,10 +474,10 @@ async def run_here(
             await store.wake(agent, held)
         if started.behind:
             text = "agent %s first has to end its run %s. If nothing executes that run, start a worker or cancel it"
-            logger.warning(text, agent, started.behind)
+            warn(logger, text, agent, started.behind, code=WarningCode.AGENT_BUSY)
         elif started.status == workflow_pb2.RUN_STATUS_QUEUED and not started.ready_unix_ms:
             text = "agent.run waits until the lease of agent %s is released. If the caller holds it, that never happens"
-            logger.warning(text, agent)
+            warn(logger, text, agent, code=WarningCode.AGENT_BUSY)
         await caller.wait_for_connected_caller()
         handle = _RunHere(store, open_log(store, agent), started.id, caller)
         INLINE_CALL.set(call if call and call.run.execution else None)

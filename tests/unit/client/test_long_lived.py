@@ -60,7 +60,7 @@ def test_a_task_is_restarted_with_a_warning_and_a_pause(run, work, caplog):
             await asyncio.sleep(1.2)
 
     run(main())
-    assert caplog.messages == ["task 'link' was cancelled unexpectedly; restarting it"] * 3
+    assert caplog.messages == ["task 'link' was cancelled unexpectedly; restarting it [TASK_RESTARTED]"] * 3
 
 
 def test_a_stray_cancel_is_noticed_while_a_timeout_cancels_the_owner(run, caplog):

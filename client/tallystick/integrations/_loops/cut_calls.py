@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.runs.current import CURRENT
@@ -60,7 +61,7 @@ class PartialUsage:
             options.report(self.model, self.input_tokens, self.output_tokens, is_cut=True)
         except Invalid:  # It must not replace the call's own error.
             if execution.budgeted:
-                execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY)
+                execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY, code=WarningCode.USAGE_UNCOUNTED)
             return False
         return True
 
@@ -102,7 +103,7 @@ def warn_of_lost_calls(scope: Scope, name: str, options: LoopOptions) -> None:
     if any(each.label.startswith("model/") and _was_lost(each, replay.notes) for each in within) or any(
         own in each.value.get("model_call_in", ()) for each in replay.notes.of_kind(BEGUN)
     ):
-        execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY)
+        execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY, code=WarningCode.USAGE_UNCOUNTED)
 
 
 def write_notes_soon(scope: Scope, after_s: float = BEGIN_AFTER_S) -> None:

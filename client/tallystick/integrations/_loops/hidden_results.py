@@ -6,6 +6,7 @@ from typing import Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.loop import Loop
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
@@ -28,7 +29,8 @@ class HiddenResults:
         if len(text) > _LONGEST_CHARS:
             warn_once(
                 f"a hook or guardrail of agent {self._loop.name!r} has replaced a tool's result with more than "
-                f"{_LONGEST_CHARS:,} characters, which aren't stored. Make sure that it does the same in a replay"
+                f"{_LONGEST_CHARS:,} characters, which aren't stored. Make sure that it does the same in a replay",
+                code=WarningCode.VALUE_DIFFERS,
             )
         else:
             self._notes.add(BEGUN, self._key(place), {"text": text})

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
+from tallystick._warnings import WarningCode
 from tallystick.errors import NotFound
 from tallystick.integrations._loops.ends import LoopEnd
 from tallystick.runs.log import returning
@@ -139,7 +140,7 @@ def keep_worker(scope: Scope) -> None:
 
     notes, key = scope.run.replay.notes, digest_of(["cut thread", scope.id])
     if execution.cancellation.open_job(scope.inside) and not execution.suspension.over.done():
-        notes.add_warning(key, _STILL_WORKING)  # It stays if the worker is killed.
+        notes.add_warning(key, _STILL_WORKING, code=WarningCode.WORK_OUTLASTED)  # It stays if the worker is killed.
         write_notes_beside(scope.run)
     scope.run.loop.create_task(wait(), context=Context())
 
@@ -152,10 +153,10 @@ async def warn_of_late_end(scope: Scope, label: str, outcome: JSON = None, *, is
         text += "only a retry of that turn gets its result. In any other turn, the model may ask for it again"
     else:
         text += "the model lacks its result and may ask for it again. A retry may repeat it too, so check its effect"
-    warn_once(text)
+    warn_once(text, code=WarningCode.WORK_OUTLASTED)
     if execution and not execution.suspension.over.done():
         shown = "" if outcome is None else f" ({preview_of({'outcome': outcome}, replay.guard)})"
-        replay.notes.add_warning(digest_of(["late end", scope.id]), text + shown)
+        replay.notes.add_warning(digest_of(["late end", scope.id]), text + shown, code=WarningCode.WORK_OUTLASTED)
         with outside_runs():
             await replay.notes.write()
 

@@ -19,6 +19,7 @@ from weakref import WeakSet
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, encode
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loops.call_names import first_call_name, place_digest
@@ -385,7 +386,7 @@ class Loop:
         """Give the run a warning of something that can't reach the conversation."""
         scope = self.scope or _scope()
         text = f"agent {self.name!r} was cut off before {before}, so the model lacks it and may ask again"
-        scope.run.replay.notes.warn(text, digest_of(["loss", scope.id, self.id]))
+        scope.run.replay.notes.warn(text, digest_of(["loss", scope.id, self.id]), code=WarningCode.CONVERSATION_DIFFERS)
 
     def reject(self, error: Exception, has_failed: Callable[[Any], bool] = lambda _result: False) -> None:
         """Let a retry repeat the tool calls of the last reply that have failed, or that reply if it has led to none."""
@@ -487,7 +488,7 @@ class Loop:
             return None
         call.check_arguments()
         for warning in call.warnings(is_restored=True):
-            _scope().run.replay.notes.warn(warning)
+            _scope().run.replay.notes.warn(warning, code=WarningCode.APPROVAL_DIFFERS)
         return call.restored()
 
     def _approved_call(
@@ -669,7 +670,9 @@ def open_loop(
         if isinstance(error, Exception):
             loop.note_error(scope, error)
             for warning in () if loop.unsaved.will_be_saved or is_dry_run() else loop.unsaved.warnings():
-                warn_once(warning)  # The run may go on for a long time, or be a plain one.
+                warn_once(
+                    warning, code=WarningCode.TURN_UNSAVED
+                )  # The run may go on for a long time, or be a plain one.
         raise
     else:
         own_end.close(None)

@@ -19,6 +19,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.approved_defaults import Schema, omits_marked_field, unstated_defaults
 from tallystick.integrations._loops.loop import Loop, model_output_digest
 from tallystick.runs.notes import DEFAULTS, DIVERGED
@@ -58,7 +59,9 @@ def with_first_defaults(loop: Loop, place: JSON, sent: object, value: Any, schem
     elif (walk.has_lost or first["digest"] != digest) and not (tool and loop.replays_result(f"tool/{tool}", place)):
         notes.warn(
             f"a replay could not restore {what}, so steps and services may have got two different values. Its type "
-            "has changed, or makes up a field that the run cannot keep, as a validator may. Make such a value in a step"
+            "has changed, or makes up a field that the run cannot keep, as a validator may. Make such a value in a "
+            "step",
+            code=WarningCode.VALUE_DIFFERS,
         )
     return value
 
@@ -75,7 +78,7 @@ def _warn_of_ignored_key(scope: Scope, what: str, sent: Any, value: object) -> N
         replay, problem = scope.run.replay, _IGNORED_KEY.format(what, kind)
         if replay.notes.get(DIVERGED, digest_of(problem)) is None:  # Otherwise it was so with the earlier code too.
             replay.class_problem = problem
-        replay.notes.warn(problem)
+        replay.notes.warn(problem, code=WarningCode.VALUE_DIFFERS)
 
 
 @dataclass
@@ -162,7 +165,8 @@ def check_defaults(scope: Scope, tool: str, sent: object, schema: Schema, model:
             if omits_marked_field(sent, marked, "is_made"):
                 scope.run.warn(
                     f"a default_factory fills an argument of the tool {tool!r}, so no approval covers its value, which "
-                    "may differ if the tool runs again. Require the argument, or make that value in a step"
+                    "may differ if the tool runs again. Require the argument, or make that value in a step",
+                    code=WarningCode.APPROVAL_DIFFERS,
                 )
 
 
@@ -171,5 +175,6 @@ def check_unknown_defaults(scope: Scope, tool: str, sent: object, schema: Schema
     if unstated_defaults(sent, schema):
         scope.run.warn(
             f"an approved or repeated call of the tool {tool!r} leaves out an argument whose default is unknown. If a "
-            "default_factory fills it, its value may have changed meanwhile. Require it, or use a static toolset"
+            "default_factory fills it, its value may have changed meanwhile. Require it, or use a static toolset",
+            code=WarningCode.APPROVAL_DIFFERS,
         )

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any, Final, cast
 
+from tallystick._warnings import WarningCode
 from tallystick.errors import TallystickError
 from tallystick.integrations._loops.ends import is_cut_for_good
 from tallystick.runs.dry_runs import is_dry_run
@@ -100,7 +101,8 @@ class ParallelTools:
             if outer.run.loop.time() >= until_s:
                 outer.run.replay.notes.warn(
                     f"{function_in(name)} was still at work {CANCELLED_TASKS_S:g} seconds after its turn was cut off, "
-                    "so the workflow's cleanup may have overtaken it. Check what it has left"
+                    "so the workflow's cleanup may have overtaken it. Check what it has left",
+                    code=WarningCode.WORK_OUTLASTED,
                 )
                 return
             await self._until_next_end()
@@ -116,7 +118,8 @@ class ParallelTools:
         for name in self._unfinished:
             execution.run.replay.notes.warn(
                 f"{function_in(name)} was still at work when {type(error).__name__} ended its turn. Check its effect, "
-                "since it may be half done, and a retry may repeat it"
+                "since it may be half done, and a retry may repeat it",
+                code=WarningCode.WORK_OUTLASTED,
             )
 
     async def hold_back(self, outer: Scope, error: BaseException) -> None:
@@ -153,5 +156,6 @@ def warn_of_slow_work(execution: Execution, label: str) -> None:
     """Give the run a warning that an error no longer waits for this tool or task."""
     execution.run.replay.notes.warn(
         f"{label} was still at work a minute after a tool or task beside it had failed. If that error has ended the "
-        "turn, a cleanup may have overtaken this work, and a retry may repeat it, so check its effect"
+        "turn, a cleanup may have overtaken this work, and a retry may repeat it, so check its effect",
+        code=WarningCode.WORK_OUTLASTED,
     )

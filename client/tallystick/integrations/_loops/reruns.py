@@ -6,6 +6,7 @@ from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Action, Scope
@@ -71,7 +72,8 @@ class Reruns:
             run.warn(
                 f"the model has called the tool {tool.removeprefix('tool/')!r} again with the same arguments, and each "
                 "call has its own effect key. Check whether the effect was meant to happen twice. If the tool catches "
-                "the error of its effect, let it raise that error instead, or give the effect a step with once_per"
+                "the error of its effect, let it raise that error instead, or give the effect a step with once_per",
+                code=WarningCode.EFFECT_REPEATED,
             )
 
     def _note(self, key: str, **value: object) -> None:

@@ -7,6 +7,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, Final, cast
 
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
 from tallystick.integrations._loops.moved_keys import check_first_key, check_own_key
@@ -54,7 +55,8 @@ def checked_tool(name: str, function: object, context: object, timeout_s: float 
         when = "before its question was answered" if asks else "and has counted its wait for a permit of a limit"
         scope.run.warn(
             f"the framework's timeout has ended the tool {name!r} {when}. "
-            'Use tool_calls={"timeout_s": ...} instead, which leaves out the waits for people and permits'
+            'Use tool_calls={"timeout_s": ...} instead, which leaves out the waits for people and permits',
+            code=WarningCode.ATTEMPT_FAILED,
         )
 
 

@@ -19,6 +19,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from typing_extensions import is_typeddict
 
 from tallystick._model.conversion import is_model
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.round_trips import changed_field, nested_values
 from tallystick.integrations.langgraph.values import Value
@@ -153,13 +154,15 @@ class Warnings:
             name = type(value).__module__, type(value).__name__
             if name not in SAFE_MSGPACK_TYPES and name not in self._warned and (loss := _lost_part(value)):
                 self._warned.add(name)
-                _log.warning(
+                warn(
+                    _log,
                     "The %s inside the model %s is loaded as %s, since LangGraph stores only the fields of a model's "
                     "parts. Make that model a dataclass, or declare the field as a union of the exact classes and %s",
                     loss.given,
                     name[1],
                     loss.restored,
                     ADD_FIELD,
+                    code=WarningCode.VALUE_DIFFERS,
                 )
 
     def check_fields(self, serde: SerializerProtocol, values: Iterable[object]) -> None:
@@ -168,7 +171,7 @@ class Warnings:
             name = changed.kind.__module__, changed.kind.__name__
             if name not in self._warned:
                 self._warned.add(name)
-                _log.warning("When a thread is continued, %s", changed)
+                warn(_log, "When a thread is continued, %s", changed, code=WarningCode.VALUE_DIFFERS)
 
     def check_loaded(
         self, serde: SerializerProtocol, channels: Iterable[Value], writes: Iterable[tuple[str, str, bytes]]
@@ -186,10 +189,12 @@ class Warnings:
                 return
             if (allowed is True or name in allowed) and not _fits(plain, _imported(name), code, data):
                 self._warned.add(name)
-                _log.warning(
+                warn(
+                    _log,
                     "A stored object no longer fits its class %s, so it was loaded unchecked or incomplete. Give new "
                     "fields a default, and let the class accept the stored values",
                     ".".join(name),
+                    code=WarningCode.VALUE_DIFFERS,
                 )
 
         blobs = [blob for value in channels for blob in value.blobs[value.loaded :]]
@@ -200,7 +205,14 @@ class Warnings:
     def _warn(self, names: list[Name], problem: str, remedy: str) -> None:
         self._warned.update(names)
         classes = ", ".join(".".join(name) for name in names)
-        _log.warning("The saver is storing objects of classes that %s: %s. %s", problem, classes, remedy)
+        warn(
+            _log,
+            "The saver is storing objects of classes that %s: %s. %s",
+            problem,
+            classes,
+            remedy,
+            code=WarningCode.VALUE_DIFFERS,
+        )
 
 
 def _lost_part(model: Any) -> Loss | None:

@@ -30,6 +30,7 @@ from langgraph.version import __version__
 
 from tallystick._client import Client
 from tallystick._rpc.cancellation import cancellations
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Undecided
 from tallystick.integrations._connection import Connection
 from tallystick.integrations.langgraph.in_flight import InFlight
@@ -209,10 +210,12 @@ class Backlog[T]:
     def _after_task(self, ending: ExitStack, task: asyncio.Task[None]) -> None:
         with ending:
             if task.cancelled():
-                logger.warning(
+                warn(
+                    logger,
                     "the event loop ended while agent %s was being written, so its last steps may not be stored. "
                     "If you leave a stream early, close it with contextlib.aclosing",
                     self._agent,
+                    code=WarningCode.TURN_UNSAVED,
                 )
                 self._fail(Undecided("the task that stores the checkpoints of a run was cancelled"))
             elif (error := task.exception()) is not None:

@@ -31,6 +31,7 @@ from langgraph.types import Interrupt
 
 from tallystick._client import Client
 from tallystick._model.names import unquote
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
 from tallystick.integrations._connection import Connected, Connection, Work
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, parent_id
@@ -173,7 +174,7 @@ class _Copy:
         if self._progress is not None:
             self._progress(ThreadCopied(thread_id, skipped, self._threads, self._checkpoints))
         elif skipped:
-            _log.warning("copy_threads skipped thread %.200r: %s", thread_id, skipped)
+            warn(_log, "copy_threads skipped thread %.200r: %s", thread_id, skipped, code=WarningCode.COPY_SKIPPED)
 
     async def _try_thread(self, thread_id: str) -> str:
         """Copy a thread, and return why it was skipped, or ""."""
@@ -369,8 +370,11 @@ async def _copy_items(
         if progress is not None:
             progress(ItemsCopied(seen, copied, tuple(skipped)))
     if skipped_count and progress is None:
-        _log.warning(
-            "copy_items left %d items alone that are newer in the new store; `progress=` gets their keys", skipped_count
+        warn(
+            _log,
+            "copy_items left %d items alone that are newer in the new store; `progress=` gets their keys",
+            skipped_count,
+            code=WarningCode.COPY_SKIPPED,
         )
     return copied
 

@@ -29,6 +29,7 @@ from typing import Any, Final, Self, cast
 
 from tallystick import ops
 from tallystick._model.log import Consistency
+from tallystick._warnings import WarningCode, warn
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.integrations.langgraph.effect_inputs import arguments_digest, captured_digest
@@ -178,12 +179,14 @@ class Slots:
         return f"{self.step}/{slot + 1}" if slot else self.step
 
     def _warn(self, what: str) -> None:
-        logger.warning(
+        warn(
+            logger,
             "step %r of agent %s was %s, and `once` takes this call for the same effect. If it is another effect, "
             "give it a name of its own",
             self.step,
             self.agent.name,
             what,
+            code=WarningCode.RESULT_REUSED,
         )
 
     async def _equal_tool_calls(self, call: EffectCall) -> set[str]:

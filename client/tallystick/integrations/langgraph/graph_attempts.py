@@ -75,9 +75,9 @@ def warn_of_earlier_attempt(part: Part) -> None:
     """Warn if a part begins again after it has made effects on the way out of an error, as a step would."""
     notes = part.scope.run.replay.notes
     if not part.has_failed_before and (note := notes.get(BEGUN, _key(part))):
-        for warning in cleanup_warnings(part.label, note.value["cleanups"]):
+        for warning, code in cleanup_warnings(part.label, note.value["cleanups"]):
             # A tool and its task have the same cleanups, which need only one warning.
-            notes.warn(warning, digest_of([part.task, warning.replace(part.label, "")]))
+            notes.warn(warning, digest_of([part.task, warning.replace(part.label, "")]), code=code)
 
 
 def _key(part: Part) -> str:

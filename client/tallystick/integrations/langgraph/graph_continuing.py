@@ -13,6 +13,7 @@ from langgraph.types import PregelTask, StateSnapshot
 
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
+from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, Invalid
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.graph_shape import (
@@ -89,11 +90,13 @@ class Continuation:
                 f"update_state has changed the thread while the node {node!r} was waiting at an interrupt, and that "
                 "node hasn't asked again. So the answer had no effect. Check whether what was approved has happened, "
                 "and whether the thread has tool calls without results",
+                code=WarningCode.ANSWER_UNUSED,
             )
         if skipped := {each.name for each in before.tasks if each.result is None} - due:
             self._notes.warn(
                 f"update_state has moved the thread past the unfinished nodes {', '.join(sorted(skipped))}, so this "
-                "turn has continued without them. Check what they have left undone"
+                "turn has continued without them. Check what they have left undone",
+                code=WarningCode.GRAPH_EDITED,
             )
 
     def note_stop(self, state: StateSnapshot) -> None:

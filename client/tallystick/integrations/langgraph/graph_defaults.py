@@ -14,6 +14,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
 from tallystick.integrations._loops.made_defaults import check_defaults
@@ -88,7 +89,7 @@ class GraphDefaults(BaseCallbackHandler):
 
     def _warn(self, call: ApprovedCall, *, is_restored: bool) -> None:
         for warning in call.warnings(is_restored=is_restored):
-            self._run.warn(warning)
+            self._run.warn(warning, code=WarningCode.APPROVAL_DIFFERS)
 
     def _call(self, ns: str, tool: str, arguments: object) -> ApprovedCall:
         return ApprovedCall(tool, arguments, json.loads(self.asked[path := _path(ns, tool)]), self._schema(path))

@@ -15,6 +15,7 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic import ValidationError
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.errors import TallystickError
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.call import Call
@@ -157,7 +158,8 @@ class StoredErrors:
             self._notes.warn(
                 f"{tool.label} had failed, but has succeeded when its task ran again. If the task had caught that "
                 "error and chosen a fallback, check whether both ways have taken effect. In a tool that interrupts or "
-                "invokes a graph, do the work in a step, whose error is stored"
+                "invokes a graph, do the work in a step, whose error is stored",
+                code=WarningCode.FALLBACK_REPEATED,
             )
 
     def _note_interrupt(self, task: Part) -> None:

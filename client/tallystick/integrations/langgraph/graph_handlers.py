@@ -13,6 +13,7 @@ from langgraph.checkpoint.base import CheckpointTuple, PendingWrite
 from langgraph.checkpoint.serde.types import ERROR
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.moved_keys import refuse_until_retry
 from tallystick.integrations._versions import is_at_least
@@ -84,7 +85,8 @@ class ErrorHandlers:
         if _LOSES_HANDLERS:
             self._run.warn(
                 "an error_handler runs on LangGraph 1.2, which may repeat the failed node or drop the handler's output "
-                "after an interrupt or a crash. Check the effects of that node, and upgrade LangGraph"
+                "after an interrupt or a crash. Check the effects of that node, and upgrade LangGraph",
+                code=WarningCode.EFFECT_REPEATED,
             )
 
     def passed_on(self, handler: Part, error: BaseException) -> BaseException | None:
@@ -99,7 +101,8 @@ class ErrorHandlers:
         if handler.scope.failures.has_work:
             self._run.warn(
                 f"{handler.label} has done work and has then raised the error of its node, so another attempt repeats "
-                "that node. If the handler has undone earlier work or made a fallback, check the result"
+                "that node. If the handler has undone earlier work or made a fallback, check the result",
+                code=WarningCode.FALLBACK_REPEATED,
             )
         if error is not handled:
             return error

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.moved_keys import refuse_until_retry
 from tallystick.integrations.langgraph.effect_inputs import content_digest
@@ -134,7 +135,8 @@ class StartOrder:
         elif note.seq and note.value["digest"] != digest:
             self._run.warn(
                 f"{function.label} has run again because its result wasn't stored, and now has another one. If its "
-                "caller had already acted on the first result, check that effect. A step's result is stored at once"
+                "caller had already acted on the first result, check that effect. A step's result is stored at once",
+                code=WarningCode.EFFECT_REPEATED,
             )
 
     def _check(self, task: Part, start: _Start) -> None:

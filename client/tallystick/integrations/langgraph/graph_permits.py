@@ -15,6 +15,7 @@ from langchain_core.tracers.context import register_configure_hook
 
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
+from tallystick._warnings import WarningCode
 from tallystick.integrations.langgraph.graph_open_streams import OpenStreams
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.call import Call
@@ -133,7 +134,10 @@ class GraphPermits(BaseCallbackHandler):
             while permit.is_held and self._run.loop.time() < until_s:  # noqa: ASYNC110 - nothing signals a lent permit
                 await asyncio.sleep(_LOOK_AGAIN_S)
             if permit.is_held:
-                warn_once(f"a thread of a failed call hangs, so it may no longer count for limit {permit.limit.name!r}")
+                warn_once(
+                    f"a thread of a failed call hangs, so it may no longer count for limit {permit.limit.name!r}",
+                    code=WarningCode.LIMIT_EXCEEDED,
+                )
 
     async def _take(self, run_id: UUID) -> None:
         if wanted := self._wanted.get(run_id):

@@ -12,6 +12,7 @@ from typing import Any, Final
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.tracers.context import register_configure_hook
 
+from tallystick._warnings import WarningCode
 from tallystick.runs.current import CURRENT
 from tallystick.runs.pitfalls import warn_once
 
@@ -47,5 +48,6 @@ class _ForeignCalls(BaseCallbackHandler):
             warn_once(
                 "a model of LangChain was called on a thread that is not part of a run, so no budget or limit has "
                 "counted that call. If a node has given this thread its work, let the node use the model's batch "
-                "method, or LangChain's ContextThreadPoolExecutor"
+                "method, or LangChain's ContextThreadPoolExecutor",
+                code=WarningCode.USAGE_UNCOUNTED,
             )

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from langgraph.checkpoint.serde.types import TASKS
 
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.integrations.langgraph import values
 from tallystick.integrations.langgraph.saver import TallystickSaver, parts_of
@@ -36,5 +37,6 @@ def check_tool_input(run: Run, label: str, text: str) -> None:
     if run.replay.guard and f"{MARK_START}:" in text:
         run.warn(
             f"{label} gets a placeholder in place of a secret, because a graph's checkpoints don't keep secrets. Check "
-            "what it has done with that, and let the tool resolve the secret itself"
+            "what it has done with that, and let the tool resolve the secret itself",
+            code=WarningCode.VALUE_DIFFERS,
         )

@@ -11,6 +11,7 @@ from langgraph.channels import UntrackedValue
 from langgraph.checkpoint.base import Checkpoint
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.integrations.langgraph.names import is_field
 from tallystick.integrations.langgraph.round_trips import (
@@ -60,7 +61,8 @@ def check_stored_values(serde: SerializerProtocol, writes: list[tuple[str, Any]]
             if is_field(name) and (loaded := _LOADED_AS.get(type(value))):
                 warn_once(
                     f"the field {name!r} of a graph has a {type(value).__name__}, which is a {loaded} once the turn "
-                    f"continues after a failed attempt, a wait or a crash. Use a {loaded} or a dataclass instead"
+                    f"continues after a failed attempt, a wait or a crash. Use a {loaded} or a dataclass instead",
+                    code=WarningCode.VALUE_DIFFERS,
                 )
         for what, problem in filter(None, map(_loss_of, nested_values([output]))):
             return Invalid(f"a graph has {what} in {name!r}. LangGraph {problem}", reason=Reason.GRAPH_NOT_DURABLE)

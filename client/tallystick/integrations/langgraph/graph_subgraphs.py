@@ -16,6 +16,7 @@ from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.moved_keys import refuse_until_retry
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_checks import checks_text
@@ -85,7 +86,8 @@ def warn_of_repeated_tasks(run: Run, found: CheckpointTuple) -> None:
     if _REPEATS_TASKS and due_nodes(found) and {each[1] for each in found.pending_writes or ()} - NO_OUTPUT:
         run.warn(
             "LangGraph 1.2 has continued a subgraph, and repeats the finished tasks beside an unfinished one there. "
-            "They keep their effect keys, but check their other effects, and upgrade LangGraph"
+            "They keep their effect keys, but check their other effects, and upgrade LangGraph",
+            code=WarningCode.EFFECT_REPEATED,
         )
 
 

@@ -32,6 +32,7 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from tallystick._model.digests import digest_of
 from tallystick._model.outline import outline
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, QuotaExceeded
 from tallystick.integrations._loops.cut_calls import (
     PartialUsage,
@@ -823,7 +824,7 @@ class GraphTasks(BaseCallbackHandler):
     def _pass_on_refusal(self, part: Part, error: BaseException | None) -> None:
         """A `ToolNode` or middleware may catch the error of a call or a subgraph, and show it only to the model."""
         for warning in part.refused_calls if error is None else ():
-            warn_once(warning)
+            warn_once(warning, code=WarningCode.CALL_REFUSED)
         if part.parent and part.parent is not self._root:
             if part.is_call and (refusal := refusal_in(error)):
                 part.parent.refused_calls.append(f"{part.label} was refused, but its task continues: {refusal.message}")

@@ -29,6 +29,7 @@ from tallystick._model.json import JSON
 from tallystick._model.outline import outline
 from tallystick._model.question_names import YES_AND_NO
 from tallystick._rpc.calls import REFUSE_WRITE
+from tallystick._warnings import WarningCode
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
 from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
@@ -420,7 +421,8 @@ class _Turn:
         for label in sorted({each.get("effects_of", "") for each in self._open_interrupts} - {""}):
             self._scope.run.replay.notes.warn(
                 f"a turn was cut off while {label} was waiting at an interrupt after an effect, so any cleanup in it "
-                "hasn't run. Check what it has left. Cleanup is safest in the workflow itself"
+                "hasn't run. Check what it has left. Cleanup is safest in the workflow itself",
+                code=WarningCode.CLEANUP_SKIPPED,
             )
 
     async def _warn_of_lost_answers(self) -> None:
@@ -557,7 +559,10 @@ class _Turn:
             if (state.metadata or {}).get(TURN) == self._name:
                 await self._revise_text(state, given, is_rejected=self._has_checks, is_cut=True)
         except Exception as error:  # noqa: BLE001 - the caller has to get its cancel
-            warn_once(f"the output of a cancelled graph may have unchecked text, because of a {type(error).__name__}")
+            warn_once(
+                f"the output of a cancelled graph may have unchecked text, because of a {type(error).__name__}",
+                code=WarningCode.OUTPUT_UNCHECKED,
+            )
 
     async def _revise_text_after(self, error: Exception, tasks: GraphTasks, given: object) -> None:
         if (failed := tasks.failed.get(id(error))) and not self._execution.suspension.over.done():
@@ -602,7 +607,8 @@ class _Turn:
         if tasks.finished_with_tools - self._stored_tasks:
             warn_once(
                 "a subgraph calls tools, but run_graph doesn't store its tasks, so a replay may repeat those calls "
-                "with new keys. Compile it without a checkpointer argument, and invoke it without a thread_id"
+                "with new keys. Compile it without a checkpointer argument, and invoke it without a thread_id",
+                code=WarningCode.EFFECT_REPEATED,
             )
         asked: list[_Asked] = []
         for id_, (place, raised) in self._raised.items():

@@ -32,6 +32,7 @@ from langgraph.store.base import (
 
 from tallystick._client import Client
 from tallystick._model.secret import Secret
+from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.integrations._connection import Connected, Connection, Done, Store
 from tallystick.integrations.langgraph import store_writes
@@ -162,7 +163,7 @@ class TallystickStore(Connected, BaseStore):
         """Check all operations before any runs, and convert their values. The errors are those of LangGraph."""
         checked = [checked_op(op) for op in ops]
         if self._index is None and any(isinstance(op, SearchOp) and op.query for op in checked):
-            warnings.warn(_NO_QUERY, stacklevel=4)
+            warnings.warn(with_code(_NO_QUERY, WarningCode.QUERY_IGNORED), stacklevel=4)
         return checked
 
     def _batch(self, ops: Sequence[Op], times: Times) -> list[Result]:
@@ -235,7 +236,13 @@ def _sweep_until(store: TallystickStore, interval_s: float, stopped: threading.E
             store.sweep_ttl()
         except TallystickError as error:
             if not stopped.is_set():
-                _log.warning("a sweep of expired items failed, and is repeated in %g s: %s", interval_s, error)
+                warn(
+                    _log,
+                    "a sweep of expired items failed, and is repeated in %g s: %s",
+                    interval_s,
+                    error,
+                    code=WarningCode.MAINTENANCE_FAILED,
+                )
 
 
 async def _read(reader: Reader, op: GetOp | SearchOp | ListNamespacesOp) -> Result:

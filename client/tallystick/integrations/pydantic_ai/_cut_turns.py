@@ -13,6 +13,7 @@ from pydantic_ai.messages import ModelMessage, ToolReturnPart
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.loop import KEPT_PLACEHOLDER, PLACEHOLDERS
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
@@ -61,7 +62,7 @@ async def save_rest(
         with outside_runs():
             newest = await store.load(name, scope=scope) or Conversation(conversation_id=name)
             if _placeholders(newest.messages, replies) - _placeholders(messages, replies):
-                notes.warn(KEPT_PLACEHOLDER)
+                notes.warn(KEPT_PLACEHOLDER, code=WarningCode.CONVERSATION_DIFFERS)
             if add_rest(newest, turn, messages):
                 entries.extend(await store.save(newest, scope=scope))
         return None

@@ -34,6 +34,7 @@ from tallystick._client import Client
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
+from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._connection import Connected, Connection, Store
@@ -263,7 +264,7 @@ class TallystickConversationStore(Connected, ConversationStore):
             raise OtherTurnError(record.conversation_id)
         _derive_ids(str(receipt["key"]), record, new_entries)
         if answer and receipt.get("answer") not in (None, answer):
-            scope.run.replay.notes.warn(_OTHER_ANSWER)
+            scope.run.replay.notes.warn(_OTHER_ANSWER, code=WarningCode.CONVERSATION_DIFFERS)
 
     async def write_details(
         self,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
+from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
 from tallystick.runs.identity import LIMIT, READS, SLEEP, WAITS
 from tallystick.runs.labels import is_of_program
@@ -80,6 +81,7 @@ async def _report(call: Call, permit: Permit, outdated: str, *, may_hold: bool) 
     else:
         replay.notes.warn(
             f"a run may have missed the work of another: {problem}. Check what it has done. Code that reads and "
-            "writes in one step, without inner steps or waits, is safe"
+            "writes in one step, without inner steps or waits, is safe",
+            code=WarningCode.WRITE_MISSED,
         )
     await replay.notes.write()

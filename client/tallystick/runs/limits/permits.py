@@ -26,6 +26,7 @@ from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._util.shield import shield
+from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.current import note_own_count
 from tallystick.runs.limits import lost_mutex
@@ -219,7 +220,8 @@ class Permits:
         if not self._run.has_ended and self._writer.fence.is_held:
             self._run.replay.notes.warn(
                 f"a step still works {PERMIT_THREAD_S} seconds after its block was left, so it no longer counts for "
-                f"limit {block.limit.name!r}. Await the step inside the block, or start it after the block"
+                f"limit {block.limit.name!r}. Await the step inside the block, or start it after the block",
+                code=WarningCode.LIMIT_EXCEEDED,
             )
         block.workers.clear()
         self.release(block)
@@ -290,7 +292,10 @@ class Permits:
         while permit.limit.concurrency and (job := self._open_job(permit)):
             await asyncio.wait([end_of(job)], timeout=until_s - self._run.loop.time())
             if not job.done():
-                warn_once(f"a thread of a failed step hangs, so it no longer counts for limit {permit.limit.name!r}")
+                warn_once(
+                    f"a thread of a failed step hangs, so it no longer counts for limit {permit.limit.name!r}",
+                    code=WarningCode.LIMIT_EXCEEDED,
+                )
                 return
 
     def _open_job(self, permit: Permit) -> Future[object] | None:
@@ -423,7 +428,8 @@ class Permits:
             if permit.limit.rate and self._calls.runtime.clock() - sent_s > RATE_GRANT_MS / 1000:
                 warn_once(
                     f"a permit of limit {permit.limit.name!r} took more than a second to arrive, so its call waits for "
-                    "another one. Check for a slow store, a slow network or a blocked event loop"
+                    "another one. Check for a slow store, a slow network or a blocked event loop",
+                    code=WarningCode.PERMIT_DELAYED,
                 )
                 self._give_up(permit)
                 return

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from tallystick._util.task_cancels import cancels_of
+from tallystick._warnings import WarningCode
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.loose_ends import LooseEnds
@@ -277,7 +278,8 @@ class Contestant:
             warn_once(
                 "a loser of agent.first was cancelled after it had received a message and begun an effect for "
                 "it. No later receive gets that message, since the effect could happen twice. Let only agent.receive() "
-                "take part in the race, and handle the message afterwards"
+                "take part in the race, and handle the message afterwards",
+                code=WarningCode.MESSAGE_CONSUMED,
             )
         received.put_back = None
 
@@ -301,7 +303,8 @@ class Contestant:
         except TimeoutError:
             warn_once(
                 "a loser of agent.first was replayed and did not come back to the place where it had been cancelled. "
-                "Either its code has changed, or it waits for something outside steps: put slow work into steps"
+                "Either its code has changed, or it waits for something outside steps: put slow work into steps",
+                code=WarningCode.REPLAY_STRAYED,
             )
 
     async def _hold(self, key: str) -> None:

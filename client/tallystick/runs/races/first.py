@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import call_digest, call_key, call_name
@@ -114,7 +115,12 @@ class _Race:
             if _ends_execution(each.task):
                 each.task.result()
             if name != self._winner and not each.task.cancelled() and (error := each.task.exception()):
-                logger.warning("a loser of agent.first has ended with %s, which is not raised", type(error).__name__)
+                warn(
+                    logger,
+                    "a loser of agent.first has ended with %s, which is not raised",
+                    type(error).__name__,
+                    code=WarningCode.CLEANUP_FAILED,
+                )
         if self._winner is None:
             raise asyncio.CancelledError
         self.put_back_messages(but=self._winner)

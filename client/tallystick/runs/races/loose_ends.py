@@ -7,6 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode, warn
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.identity import ASK, IN_LOOP
 from tallystick.runs.notes import BEGUN, CANCELLED, DIVERGED, Notes
@@ -161,8 +162,8 @@ def _warn_of_cut(call: Call, when: str) -> None:
 def _warn(call: Call, warning: str) -> None:
     notes, key = call.caller.scope.run.replay.notes, call.key or call.digest
     if notes.get(DIVERGED, key) is None:
-        logger.warning("%s", warning)
-        notes.add_warning(key, warning)
+        warn(logger, warning, code=WarningCode.CLEANUP_SKIPPED)
+        notes.add_warning(key, warning, code=WarningCode.CLEANUP_SKIPPED)
 
 
 def warn_of_early_loss(call: Call) -> None:
@@ -176,8 +177,8 @@ def warn_of_unused_answer(notes: Notes, name: str) -> None:
         "a loser of agent.first was cancelled before it could act on an answer, so what a person has approved may "
         "not have happened. Check the run's answers, and ask again if the work is still needed"
     )
-    logger.warning("%s", warning)
-    notes.add_warning(digest_of(["unused", name]), warning)
+    warn(logger, warning, code=WarningCode.ANSWER_UNUSED)
+    notes.add_warning(digest_of(["unused", name]), warning, code=WarningCode.ANSWER_UNUSED)
 
 
 def warn_of_skipped_cleanup(call: Call, cancelled: str) -> None:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
 from tallystick.runs.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
@@ -157,7 +158,7 @@ class AfterError:
             return
         if call.once_given and self._had_other_arguments_after_error(call):
             option = "its key" if call.label == EDIT_CONTEXT else "once_per"
-            self._notes.warn(_NOT_CALLED.format(step=call.label, option=option))
+            self._notes.warn(_NOT_CALLED.format(step=call.label, option=option), code=WarningCode.RESULT_REUSED)
             await self._notes.write()
         if self._listings:  # A handler may well meet its own steps again.
             since = self._stale.get(call_id, math.inf) if is_value or not is_in_handler else math.inf
@@ -169,7 +170,7 @@ class AfterError:
             is_suspect = is_value or (call.count > 1 and not is_in_handler and is_only_counted(call))
             since = call.stored_seq if is_suspect else math.inf
         if since < self._newest_result_seq and (self._listings or self._notes.follows_retried_failure(call.stored_seq)):
-            self._notes.warn(_STALE.format(call.label))
+            self._notes.warn(_STALE.format(call.label), code=WarningCode.RESULT_REUSED)
             await self._notes.write()
 
     def _is_earlier_cleanup(self, call: Call) -> bool:

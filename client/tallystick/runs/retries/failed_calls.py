@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
@@ -102,9 +103,9 @@ def remembered_error(run: Run, stored: dict[str, Any]) -> Exception:
     error = rebuilt_error(stored, keeps_names=True)
     if warning := add_local_bases(error, run.replay.earlier_error_classes) or class_warning(stored):
         run.replay.class_problem = warning
-        run.warn(warning)
+        run.warn(warning, code=WarningCode.ERROR_DIFFERS)
     for warning in filter(None, (size_warning(stored), marker_warning(stored))):
-        run.warn(warning)
+        run.warn(warning, code=WarningCode.ERROR_DIFFERS)
     return error
 
 
@@ -134,7 +135,8 @@ def record_end(scope: Scope, error: BaseException) -> None:
         pitfalls.warn_once(
             f"{cleanup} ran in a `finally` or `except` block after a wait for an answer had timed out. If the run is "
             "continued or retried and then gets the answer, that has already happened. Ask before the `try`, or wait "
-            "for the answer without timeout_s"
+            "for the answer without timeout_s",
+            code=WarningCode.STEPS_UNDONE,
         )
 
 
@@ -149,14 +151,14 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
         check_next_attempt(scope, error, forgotten)
     elif forgotten and not scope.inside:
         text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
-        logger.warning(text, scope.run.agent[1], type(error).__name__, len(forgotten))
+        warn(logger, text, scope.run.agent[1], type(error).__name__, len(forgotten), code=WarningCode.RUN_CONTINUED)
     if not scope.inside and isinstance(error, Exception) and not scope.failures.cleanup_while_waiting(error):
         _warn_of_undo(scope, error)
     notes = [note for failure in forgotten for note in failure.notes]
     if step := fallback_among(notes):
         scope.failures.fallback_in = step
         if not scope.inside:
-            pitfalls.warn_once(FALLBACK_WARNING.format(step))
+            pitfalls.warn_once(FALLBACK_WARNING.format(step), code=WarningCode.FALLBACK_REPEATED)
     return notes + cuts_behind(scope, error)
 
 
@@ -182,7 +184,8 @@ def _warn_of_undo(scope: Scope, error: Exception) -> None:
         pitfalls.warn_once(
             f"a run of agent {scope.run.agent[1]} has called {cleanup} after the error that ended it. If that undid "
             "earlier steps, a continued run still counts them as done. To try a saga again, pass resume=False, or end "
-            "it with GiveUp"
+            "it with GiveUp",
+            code=WarningCode.STEPS_UNDONE,
         )
 
 
@@ -201,7 +204,7 @@ def forget_behind_result(scope: Scope) -> None:
 def warn_before_repeat(scope: Scope) -> None:
     """Check a tool that a retry calls again after `forget_behind_result`."""
     if (notes := scope.run.replay.notes).get(BEGUN, _fallback_key(scope)):
-        notes.warn(FALLBACK_WARNING.format(function_in(scope.inside)))
+        notes.warn(FALLBACK_WARNING.format(function_in(scope.inside)), code=WarningCode.FALLBACK_REPEATED)
 
 
 def _fallback_key(scope: Scope) -> str:
@@ -224,26 +227,27 @@ async def end_attempts(call: Call, error: Exception) -> None:
     )
     with suppress(Invalid):  # The code gets the step's own error.
         await refuse(call.caller.scope, problem)
-    logger.warning("%s", problem)
+    warn(logger, problem.message, code=WarningCode.ATTEMPT_FAILED)
     mark_final(error)
 
 
 def warn_before_attempt(call: Call) -> None:
     """Check a step that gets another attempt. That attempt finds the results of the inner steps, even undone ones."""
-    for warning in cleanup_warnings(f"step {call.label}", call.cleanups):
-        call.caller.scope.run.replay.notes.warn(warning)
+    for warning, code in cleanup_warnings(f"step {call.label}", call.cleanups):
+        call.caller.scope.run.replay.notes.warn(warning, code=code)
 
 
-def cleanup_warnings(label: str, cleanups: Mapping[str, str]) -> Iterator[str]:
+def cleanup_warnings(label: str, cleanups: Mapping[str, str]) -> Iterator[tuple[str, WarningCode]]:
     """Yield the warnings for another attempt at a step, given the `Failures.cleanups` of its last error."""
     if step := cleanups.get(FALLBACK_IN):
-        yield FALLBACK_WARNING.format(step)
+        yield FALLBACK_WARNING.format(step), WarningCode.FALLBACK_REPEATED
     if cleanup := call_after(cleanups):
-        yield (
+        warning = (
             f"{label} is tried again, although it has called {cleanup} after its error. If that has undone earlier "
             "steps, they aren't made again, and if it was a fallback, both ways may have taken effect. Check the "
             "result, and move such calls into the workflow"
         )
+        yield warning, WarningCode.STEPS_UNDONE
 
 
 def check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure]) -> None:
@@ -258,7 +262,8 @@ def check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure])
     elif kept - failures.replaced(error, by_own_errors=False):
         pitfalls.warn_once(
             f"step {step} has raised a new error in an `except` block that had done work, so its attempts don't "
-            "repeat the call that has led there. If they should, raise the new error with `from`"
+            "repeat the call that has led there. If they should, raise the new error with `from`",
+            code=WarningCode.RETRY_INCOMPLETE,
         )
 
 
