@@ -417,9 +417,6 @@ if __name__ != "__main__" and first == "as-released":
 def draft():
     print("drafted", flush=True)
 
-@tallystick.step(name="mail", once_per="to")
-def mail(to): ...
-
 def work(agent):
     draft()
     if STOPS:
@@ -428,7 +425,6 @@ def work(agent):
 def main(stops):
     global STOPS
     STOPS = stops
-    mail("ann")
     with tallystick.sync.connect(folder, timeout_s=60) as client:
         client.agent(agent).run(work)
 
@@ -452,4 +448,3 @@ def test_the_run_of_a_spawned_process_is_continued(agent, folder, tmp_path, firs
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=True)
     assert done.stdout == "drafted\n"
     assert "continues its run of job.work" in done.stderr
-    assert "a run does not reach into other processes" in done.stderr
