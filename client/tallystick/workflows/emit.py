@@ -19,6 +19,11 @@ USAGE_NAMES: Final = 32
 """Maximum number of different names in the usage of a run."""
 
 _NAME_BYTES: Final = 200
+_COUNTED_APART: Final = {
+    "input_tokens": ("cache_read_input_tokens", "cache_creation_input_tokens"),
+    "inputTokens": ("cacheReadInputTokens", "cacheWriteInputTokens"),
+}
+"""The input tokens of Anthropic and of Bedrock, each with the cached ones that it leaves out."""
 _USAGE_DEPTH: Final = 3
 
 
@@ -86,7 +91,8 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
     Args:
         reported: The usage object of a model's SDK, or a dict. Its numbers other than 0 are added under their own
             names, and nested ones under names such as `prompt_tokens_details.cached_tokens`. Those that don't fit into
-            the limit of 32 figures are left out.
+            the limit of 32 figures are left out. Anthropic and Bedrock count cached tokens apart, so those are also
+            added to their `input_tokens` or `inputTokens`.
         numbers: Further figures. A figure that is None is skipped.
 
     Raises:
@@ -119,9 +125,16 @@ def _figures(reported: object, *path: str) -> Iterator[tuple[str, float]]:
         if reported and not isinstance(reported, bool) and math.isfinite(reported):
             yield ".".join(path), _plain(reported)
     elif len(path) < _USAGE_DEPTH:
-        for name, value in _fields(reported).items():
+        for name, value in _with_cached_tokens(_fields(reported)).items():
             if not str(name).startswith("_"):
                 yield from _figures(value, *path, str(name))
+
+
+def _with_cached_tokens(given: Mapping[str, object]) -> Mapping[str, object]:
+    for name, cached in _COUNTED_APART.items():
+        if isinstance(fresh := given.get(name), int):
+            return {**given, name: fresh + sum(each for each in map(given.get, cached) if isinstance(each, int))}
+    return given
 
 
 def _fields(value: object) -> Mapping[str, object]:

@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from pydantic_ai import Agent, ModelResponse, RequestUsage, RunContext, TextPart
+from pydantic_ai.exceptions import ModelAPIError, RunTimedOut
 from pydantic_ai.models import CompletedStreamedResponse
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.models.wrapper import WrapperModel
@@ -117,3 +118,15 @@ def test_a_cancel_of_the_waiting_run_reaches_the_job(stream):
     simulate(scenario)
 
     assert (model.requests, model.cancelled) == (1, ["a"])
+
+
+@pytest.mark.parametrize("limit", [{"timeout": 45}, {"model_settings": {"request_timeout": 45}}], ids=str)
+def test_a_time_limit_counts_the_pauses(limit):
+    bot = bot_of(model := Jobs(*[reply("a")] * 3, last("a", "Late")), stream=False)
+
+    async def body(_agent):
+        with pytest.raises((RunTimedOut, ModelAPIError)):
+            await bot.run("hi", **limit)
+
+    execute(body)
+    assert (model.requests, model.cancelled) == (2, ["a"])

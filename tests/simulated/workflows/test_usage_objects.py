@@ -36,6 +36,21 @@ async def test_the_numbers_of_an_object_are_counted(cluster, client, kind):
     assert await usage_of(client, kind(**REPORTED)) == {"tokens": 12, "details.read": 3, "dollars": 0.5}
 
 
+@pytest.mark.parametrize(
+    ("reported", "tokens"),
+    [
+        ({"input_tokens": 5, "cache_read_input_tokens": 40, "cache_creation_input_tokens": 10}, 55),
+        ({"input_tokens": 0, "cache_read_input_tokens": 40, "cache_creation_input_tokens": None}, 40),
+        ({"inputTokens": 5, "cacheReadInputTokens": 40, "cacheWriteInputTokens": 10}, 55),
+        ({"input_tokens": 55, "input_tokens_details": {"cached_tokens": 40}}, 55),
+        ({"prompt_tokens": 55, "cache_read_input_tokens": 40}, 55),
+    ],
+)
+@simulated()
+async def test_the_input_tokens_include_the_cached_ones_once(cluster, client, reported, tokens):
+    assert (await usage_of(client, reported))[next(iter(reported))] == tokens
+
+
 @simulated()
 async def test_an_object_with_too_many_numbers_does_not_fail_the_run(cluster, client):
     usage = await usage_of(client, {f"n{number}": 1 for number in range(50)})

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from importlib import import_module
+from importlib.util import find_spec
 from random import Random
-from typing import Any, Final, TypedDict, cast
+from typing import Any, Final, Literal, SupportsFloat, TypedDict, cast
 
 from tallystick._model.limit import Limit
 from tallystick._util.context_variables import setting
@@ -18,9 +20,10 @@ from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy
 from tallystick.workflows.emit import usage
 from tallystick.workflows.execution import execution_of
 
-type Price = Mapping[str, float] | Callable[[str, int, int], float]
+type Price = Mapping[str, float] | Callable[[str, int, int], float] | Literal["listed"]
 """The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars for one call
-from the model's name and those two counts."""
+from the model's name and those two counts. A dict may also price `cached_input_tokens` and `cache_write_tokens`, which
+otherwise cost as much as other input. "listed" takes the provider's prices from the package `genai-prices`."""
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 _MILLION: Final = 1_000_000
@@ -28,6 +31,8 @@ _NO_TOKENS: Final = (
     "has reported no tokens. If it streams, let its client ask for them, with stream_usage=True in LangChain or "
     "include_usage=True in OpenAI's SDKs"
 )
+_RATES: Final = {"input_tokens", "output_tokens"}
+_CACHE_RATES: Final = {"cached_input_tokens", "cache_write_tokens"}
 _OF_LIMIT: Final = ("limit", "limit_key", "limit_units")
 
 
@@ -71,13 +76,15 @@ class LoopOptions:
         for_tools = RetryPolicy() if (tool_calls or {}).keys() & {"retry_on", "backoff"} else ONE_ATTEMPT
         self.tool: Final = _policy("tool_calls", tool_calls or {}, for_tools)
         rates = price if isinstance(price, Mapping) else {}
-        has_rates = rates.keys() == {"input_tokens", "output_tokens"}
-        if not (price is None or callable(price) or (has_rates and {*map(type, rates.values())} <= {int, float})):
+        has_rates = rates.keys() - _CACHE_RATES == _RATES and {*map(type, rates.values())} <= {int, float}
+        if not (price in (None, "listed") or callable(price) or has_rates):
             raise Invalid(
-                'price must be a function, or the dollars for a million tokens, as in {"input_tokens": 3, '
-                '"output_tokens": 15}',
+                'price must be "listed", a function, or the dollars for a million tokens, as in {"input_tokens": 3, '
+                '"output_tokens": 15}. That dict may also have cached_input_tokens and cache_write_tokens',
                 metadata={"field": "price"},
             )
+        if price == "listed" and not find_spec("genai_prices"):
+            raise Invalid('price="listed" needs a package: pip install genai-prices', metadata={"field": "price"})
         self.price: Final[Price | None] = price
         self.given: tuple[StepOptions, StepOptions] = model_calls or {}, tool_calls or {}
 
@@ -87,8 +94,22 @@ class LoopOptions:
         return LoopOptions(_merged(model, model_calls), _merged(tool, tool_calls), price or self.price)
 
     @setting(OWN_COUNTS, ())
-    def report(self, model: str, input_tokens: int, output_tokens: int, *, is_cut: bool = False) -> None:
-        """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it."""
+    def report(
+        self,
+        model: str,
+        input_tokens: int,
+        output_tokens: int,
+        *,
+        cache: tuple[int, int] = (0, 0),
+        listed: Callable[[], SupportsFloat] | None = None,
+        is_cut: bool = False,
+    ) -> None:
+        """Add one model call to the usage of the current step. Raises `Invalid` if a budget can't count it.
+
+        Args:
+            cache: how many of the input tokens were read from the provider's cache, and how many were written to it.
+            listed: returns the framework's own figure for the call's cost, which knows of batches and gateways.
+        """
         unknown: dict[str, str] = {}
         scope = (current.run.payer or current) if (current := CURRENT.get()) else None
         execution = execution_of(scope) if scope else None
@@ -101,7 +122,7 @@ class LoopOptions:
             unknown = dict.fromkeys(tokens, _NO_TOKENS)
         if (price := self.price) is None:
             unknown["dollars"] = "has no price. Pass price= to its adapter, with zeros if the model is free"
-        elif (dollars := _dollars(price, model, input_tokens, output_tokens)) or has_tokens:
+        elif (dollars := _dollars(price, model, input_tokens, output_tokens, cache, listed)) or has_tokens:
             usage(dollars=dollars)
         elif _dollars(price, model, _MILLION, _MILLION):  # A free model needs no counts.
             unknown["dollars"] = _NO_TOKENS
@@ -119,15 +140,34 @@ def _merged(outer: StepOptions, own: StepOptions) -> StepOptions:
     return cast("StepOptions", {**{name: value for name, value in outer.items() if name not in dropped}, **own})
 
 
-def _dollars(price: Price, model: str, input_tokens: int, output_tokens: int) -> float:
-    if not callable(price):
-        return (input_tokens * price["input_tokens"] + output_tokens * price["output_tokens"]) / _MILLION
+def _dollars(
+    price: Price,
+    model: str,
+    input_tokens: int,
+    output_tokens: int,
+    cache: tuple[int, int] = (0, 0),
+    listed: Callable[[], SupportsFloat] | None = None,
+) -> float:
+    read, written = cache
+    if isinstance(price, Mapping):
+        counts = {"input_tokens": max(0, input_tokens - read - written), "output_tokens": output_tokens}
+        counts |= {"cached_input_tokens": read, "cache_write_tokens": written}
+        return sum(count * price.get(name, price["input_tokens"]) for name, count in counts.items()) / _MILLION
     try:
-        return float(price(model, input_tokens, output_tokens))
+        if callable(price):
+            return float(price(model, input_tokens, output_tokens))
+        if listed and (input_tokens or output_tokens):
+            return float(listed())
+        prices = import_module("genai_prices")
+        used = prices.Usage(
+            input_tokens=input_tokens, output_tokens=output_tokens, cache_read_tokens=read, cache_write_tokens=written
+        )
+        return float(prices.calc_price(used, model).total_price)
     except Exception as error:  # As any other error, it would have the model called and paid again.
-        raise Invalid(
-            f"the function in price has failed for the model {model!r}", metadata={"field": "price"}
-        ) from error
+        problem = f"the function in price has failed for the model {model!r}"
+        if not callable(price):
+            problem = f"genai-prices can't price a call of the model {model!r}. Upgrade it, or pass a dict as price"
+        raise Invalid(problem, metadata={"field": "price"}) from error
 
 
 def _policy(field: str, options: StepOptions, default: RetryPolicy) -> RetryPolicy:

@@ -125,6 +125,8 @@ class _AgentRun:
     is_unchecked: bool = False
     """A hook or validator has yet to pass the last reply."""
     is_prompt_checked: bool = False
+    has_time_limit: bool = False
+    """Pydantic AI times the run or its current request, with a clock that a suspension would reset."""
     asks_twice: str = ""
     """The name of a tool that has raised `ApprovalRequired` although it had an approval."""
     final_reply: ModelResponse | None = None
@@ -195,8 +197,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
     Args:
         model_calls: The options of `tallystick.step` for the retries, the timeout and the limit of a model call.
         tool_calls: The same for a tool call, which gets one attempt by default.
-        price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function
-            that gets the model's name and those two counts, and returns the dollars for that call.
+        price: "listed" for the cost that Pydantic AI computes, or a dict with the dollars for a million `input_tokens`
+            and `output_tokens`, and optionally `cached_input_tokens` and `cache_write_tokens`. You can also pass a
+            function that gets the model's name and the first two counts, and returns the dollars for that call.
         stream: Whether to ask the model for a stream. Without one, each reply reaches the run's output in one piece.
             A provider's stream that ends without a finish reason counts as a failed attempt.
         models: Further models that a run may choose, by an id of your choice.
@@ -279,7 +282,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         """Wait for the next poll of a batch or a background reply. A long wait gives up the worker."""
         scope, running = cast("Scope", CURRENT.get()), _RUNNING.get()
         # The history of an earlier release has polls without the waits between them.
-        if running and (execution := execution_of(scope)) and not scope.run.replay.stored.has_old_calls:
+        execution = None if scope.run.replay.stored.has_old_calls else execution_of(scope)
+        if execution and running and not running.has_time_limit:
             await execution.sleep(max(seconds, 0), digest_of([running.loop.id, running.loop.last_reply]))
         else:
             await super().durable_sleep(seconds)
@@ -499,6 +503,8 @@ class _Step:
             _begin_reply(loop, label, place)
             if running := _RUNNING.get():  # A hook around the request may still be checking the prompt beside it.
                 running.is_prompt_checked = ctx.run_step > 1 or not has_hooks_around_model(ctx)
+                settings = {**(ctx.model.settings or {}), **(params.model_settings or {})}
+                running.has_time_limit = bool(ctx.deadline or settings.get("request_timeout"))
             if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
                 await loop.withdraw_text(only_last=True)
         else:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
+from decimal import Decimal
 from typing import Any, Final
 
 from pydantic_ai.exceptions import ModelAPIError
 from pydantic_ai.messages import ModelMessage, ModelRequestAttempt, ModelResponse
 from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_ai.usage import RequestUsage
 
 from tallystick._util.context_variables import setting
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
@@ -57,7 +59,7 @@ def count_reply(reply: ModelResponse, sent: Sequence[ModelMessage], options: Loo
     counted = [each for last in sent[-1:] if isinstance(last, ModelResponse) for each in last.failed_attempts or ()]
     count_rejected((each for each in reply.failed_attempts or () if each not in counted), options)
     if not is_pending(reply, sent):
-        options.report(reply.model_name or "", reply.usage.input_tokens, reply.usage.output_tokens)
+        _report(options, reply.model_name or "", reply.usage, lambda: reply.cost().total_price)
 
 
 def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions) -> None:
@@ -69,7 +71,13 @@ def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions
                 "the models that it tries, so declare a lower rate in the limit if they share a quota"
             )
         if each.usage and (each.outcome == "rejected" or each.usage.input_tokens):
-            options.report(each.model_name, each.usage.input_tokens, each.usage.output_tokens)
+            _report(options, each.model_name, each.usage)
+
+
+def _report(options: LoopOptions, model: str, used: RequestUsage, listed: Callable[[], Decimal] | None = None) -> None:
+    cache, billed = (used.cache_read_tokens, used.cache_write_tokens), used.cost  # A gateway says what it has billed.
+    listed = listed if billed is None else lambda: billed
+    options.report(model, used.input_tokens, used.output_tokens, cache=cache, listed=listed)
 
 
 def metered(model: Model) -> Model | None:
