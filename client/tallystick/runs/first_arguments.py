@@ -64,18 +64,14 @@ async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepC
         )
     elif earlier is not None and (first := step_call.with_given(earlier)) is not step_call:
         variants.insert(0, first)
-        if step_call.step.once_per:
-            replay.notes.warn(
-                f"{call.label} is first tried with the arguments of an unfinished call for the same once_per, which "
-                "may have had its effect. They differ from this run's arguments, so check which of them were used",
-                code=WarningCode.ARGUMENTS_DIFFER,
-            )
-        else:
-            replay.notes.warn(
-                f"{call.label} is first tried with the arguments of its unfinished call, which may have had its "
-                "effect. The code now passes other ones, so check which of them were used",
-                code=WarningCode.ARGUMENTS_DIFFER,
-            )
+        whose = (
+            "an unfinished call for the same once_per, which may have had its effect. They differ from this run's "
+            "arguments"
+            if step_call.step.once_per
+            else "its unfinished call, which may have had its effect. The code now passes other ones"
+        )
+        text = f"{call.label} is first tried with the arguments of {whose}, so check which of them were used"
+        replay.notes.warn(text, code=WarningCode.ARGUMENTS_DIFFER)
 
     async def attempt(number: int) -> JSON:
         current = variants[number % len(variants)]

@@ -651,7 +651,8 @@ class Replay:
             if not call.effect and step.identified_by is None:
                 inner.on_key_read = partial(self._key_was_read, call)
             elif self._has_changed_since_begin(call):
-                inner.on_key_read = partial(scope.run.warn, _KEY_FOR_OTHER_ARGUMENTS.format(call.label))
+                text = _KEY_FOR_OTHER_ARGUMENTS.format(call.label)
+                inner.on_key_read = partial(scope.run.warn, text, code=WarningCode.ARGUMENTS_DIFFER)
             result = await self._call_function(call, inner, partial(function, inner, filled))
             if self.reads_key(call.label):
                 await self._store_key_reader(call.label)

@@ -310,7 +310,7 @@ class Cancellation:
             if self._loop.time() >= until_s:
                 self._given_up.update(unwinding)
                 for name in names:
-                    self._leave_jobs(name)
+                    self._leave_jobs(name, is_meant=True)
                 for call in calls:
                     self.rests(call)
                 self._notes.warn(

@@ -190,9 +190,8 @@ class RunHandle[ResultT]:
 
         Args:
             force: end the runs at once, without their workers. Nothing is cleaned up, and their permits are free at
-                once. A step that is still at work can then exceed a limit, which its worker logs as a warning. If a
-                descendant has chosen the id of a question, that question stays open unless the run waits for it or is
-                held.
+                once. A step that is still at work can then exceed a limit. If a descendant has chosen the id of a
+                question, that question stays open unless the run waits for it or is held.
             descendants: cancel all open descendants, including planned ones, even if this run has ended. This stops a
                 loop in which each run starts its successor. Runs that a cleanup starts are spared without `force`.
         """

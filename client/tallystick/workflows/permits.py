@@ -14,7 +14,6 @@ from tallystick._model.limit import Limit, PermitInfo
 from tallystick._model.step_names import readable_name
 from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
-from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.limits.limit_block import BLOCK
 from tallystick.runs.limits.permits import Look, Permit, Permits, listed
 from tallystick.runs.pitfalls import warn_once
@@ -109,23 +108,12 @@ class WorkflowPermits(Permits):
 
     def release(self, permit: Permit) -> None:
         """A cancelled step keeps its permit while a thread that it has started is still at work."""
-        if permit.is_held and permit.limit.concurrency and self._has_lost_lease():
-            warn_once(
-                f"a run of agent {self.ref.agent} was ended by force or has lost its lease while it worked under limit "
-                f"{permit.limit.name!r}. A thread or a request doesn't stop at once, so other runs may exceed that "
-                "limit. A cancel without `force` keeps the permit until the work has ended",
-                code=WarningCode.LIMIT_EXCEEDED,
-            )
         if permit.is_held and (job := self._open_job(permit)):
             job.add_done_callback(lambda _: self._release_from_thread(permit))
         else:
             super().release(permit)
             if not permit.workers and (ended := self._outlasted.pop(permit, None)):
                 ended.set()
-
-    def _has_lost_lease(self) -> bool:
-        is_orderly = self._suspension.suspending is not None or self._suspension.is_handed_back or self._run.has_ended
-        return not (self._writer.fence.is_held or is_orderly or is_dry_run())
 
     def _open_job(self, permit: Permit) -> Future[object] | None:
         of_borrower = self._open_job(permit.borrower) if permit.borrower else None

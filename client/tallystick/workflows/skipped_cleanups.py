@@ -31,8 +31,8 @@ class SkippedCleanups:
     """Follows the calls of one execution."""
 
     def __init__(self) -> None:
-        self._in_handler = ""
-        self._interrupted_effects: set[str] = set()
+        self._interrupted: set[str] = set()
+        """The effects that the run's cancel has interrupted, and the calls in the handlers of errors."""
         self._outer_lane = LANE.get()
         self._with_effects: dict[Lane, str] = {}
         """For each task or thread, the last effect that it or one of its children has finished."""
@@ -59,35 +59,22 @@ class SkippedCleanups:
                     code=WarningCode.CLEANUP_SKIPPED,
                 )
         elif _handles_error(call) and (may_undo or not FRAMEWORK_LOOPS.get()):
-            self._in_handler = call.label
+            self._interrupted.add(call.label)
         elif has_begun and (call.step or call.once_step) and replay.is_effect(call) and not _stands_for_effects(call):
             self.effect_is_interrupted(call.label)
 
     def effect_is_interrupted(self, label: str) -> None:
         """Record that an effect was in progress at the run's cancel."""
-        self._interrupted_effects.add(label)
+        self._interrupted.add(label)
 
     def log_interruptions(self, agent: str, run_id: str) -> None:
         """Call this if the run ends as cancelled. Most such calls are no cleanup, so the run itself gets no warning."""
-        start = f"the cancel of run {run_id} of agent {agent} has interrupted"
-        if self._in_handler:
-            warn(
-                logger,
-                "%s %s while the code was handling an error, so the rest of that `except` or `finally` block was "
-                "skipped. If the block is a cleanup, finish it by hand",
-                start,
-                self._in_handler,
-                code=WarningCode.CLEANUP_SKIPPED,
+        if self._interrupted:
+            text = (
+                "the cancel of run %s of agent %s has interrupted %s, so check whether that has taken effect. If it is "
+                "a cleanup in an `except` or `finally` block, finish the block by hand"
             )
-        if self._interrupted_effects:
-            warn(
-                logger,
-                "%s %s, so check whether that has taken effect. If it is a cleanup in a `finally` block, finish the "
-                "block by hand",
-                start,
-                " and ".join(sorted(self._interrupted_effects)),
-                code=WarningCode.CLEANUP_SKIPPED,
-            )
+            warn(logger, text, run_id, agent, " and ".join(sorted(self._interrupted)), code=WarningCode.CLEANUP_SKIPPED)
 
     async def warn_of_left_tasks(self, scope: Scope) -> None:
         """Call this if the run fails, once its last attempts have ended."""

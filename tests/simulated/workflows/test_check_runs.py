@@ -258,14 +258,3 @@ async def test_the_check_and_the_worker_both_notice_that_an_error_class_has_gone
     await result_of(client, run)
     (warning,) = (await run.info()).warnings
     assert "billing.DeclinedError" in warning
-
-
-@simulated()
-async def test_a_check_does_not_report_a_lost_permit(cluster, client, caplog):
-    async def body(agent):
-        async with agent.limit(tallystick.Limit("kept while waiting", concurrency=1)):
-            await agent.ask("Merge?")
-
-    await waiting(client, body)
-    assert (await checked(client)).is_safe
-    assert "ended by force" not in caplog.text

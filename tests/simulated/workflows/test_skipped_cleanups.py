@@ -75,7 +75,7 @@ async def cancel_in_cleanup(client, cleanup, *, fails):
 @simulated()
 async def test_the_worker_logs_a_cancel_in_the_cleanup_of_an_error(cluster, client, caplog, cleanup):
     await cancel_in_cleanup(client, cleanup, fails=True)
-    assert caplog.text.count("while the code was handling an error") == 1
+    assert caplog.text.count("[CLEANUP_SKIPPED]") == 1
 
 
 @pytest.mark.parametrize("cleanup", ["effect", "nested effect", "sleep"])

@@ -847,7 +847,8 @@ class GraphTasks(BaseCallbackHandler):
             has_finished_tool = any(each.label.startswith("tool/") for each in [*part.results])
             (self._run.warn if has_finished_tool else warn_once)(
                 f"{part.label} waits after a call of a model or tool, and will repeat that call unless it is a step. "
-                "The answer may not fit its new result. Give each call its own node or Send"
+                "The answer may not fit its new result. Give each call its own node or Send",
+                code=WarningCode.EFFECT_REPEATED,
             )
         for each in error.args[0] if isinstance(error, GraphInterrupt) else ():
             first = self.interrupted.setdefault(each.id, part)

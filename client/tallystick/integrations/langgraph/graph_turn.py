@@ -473,7 +473,8 @@ class _Turn:
                 recursion = await self._continuation.recursion_limit(found, self._config, self._at_start(), count)
                 await note_continued_approvals(self._saver, found)
             else:
-                self._next_turn = NextTurn(self._graph, self._start, scope.run.warn)
+                report = partial(scope.run.warn, code=WarningCode.CONVERSATION_DIFFERS)
+                self._next_turn = NextTurn(self._graph, self._start, report)
                 value = await self._next_turn.complete_input(self._saver, self._state, given)
             tasks = GraphTasks(
                 scope,

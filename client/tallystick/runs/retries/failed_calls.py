@@ -149,9 +149,6 @@ def to_try_again(scope: Scope, error: BaseException) -> list[Note]:
         mark_final(error)  # It may be a copy of the one that was marked.
     elif scope.inside and isinstance(error, Exception):
         check_next_attempt(scope, error, forgotten)
-    elif forgotten and not scope.inside:
-        text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
-        warn(logger, text, scope.run.agent[1], type(error).__name__, len(forgotten), code=WarningCode.RUN_CONTINUED)
     if not scope.inside and isinstance(error, Exception) and not scope.failures.cleanup_while_waiting(error):
         _warn_of_undo(scope, error)
     notes = [note for failure in forgotten for note in failure.notes]
@@ -259,12 +256,6 @@ def check_next_attempt(scope: Scope, error: Exception, forgotten: list[Failure])
     is_replaced = may_be_fallback and any(map(_is_of_effect, forgotten))
     if is_replaced or not kept.isdisjoint(forgotten) or any(map(failures.is_passed, forgotten)):
         failures.fallback_in = step
-    elif kept - failures.replaced(error, by_own_errors=False):
-        pitfalls.warn_once(
-            f"step {step} has raised a new error in an `except` block that had done work, so its attempts don't "
-            "repeat the call that has led there. If they should, raise the new error with `from`",
-            code=WarningCode.RETRY_INCOMPLETE,
-        )
 
 
 def _is_of_effect(failure: Failure) -> bool:
