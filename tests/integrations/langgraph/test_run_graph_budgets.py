@@ -163,3 +163,24 @@ def test_a_reply_from_the_cache_of_langchain_costs_nothing():
     ended = outcome(job)
 
     assert (ended.result, ended.usage["dollars"]) == (["done: hi"] * 3, 1)
+
+
+@pytest.mark.parametrize(
+    "details",
+    [
+        {"cache_read": 5, "cache_creation": 3},
+        {"priority_cache_read": 5, "priority_cache_creation": 3, "priority": 1},
+        {"cache_read": 5, "cache_creation": 0, "ephemeral_5m_input_tokens": 1, "ephemeral_1h_input_tokens": 2},
+    ],
+)
+def test_the_tokens_in_the_cache_of_a_provider_have_their_own_prices(details):
+    used = {"input_tokens": 9, "output_tokens": 0, "total_tokens": 9, "input_token_details": details}
+
+    async def ask():
+        await GenericFakeChatModel(
+            messages=iter([AIMessage("hi", usage_metadata=used)]), disable_streaming=True
+        ).ainvoke("hi")
+
+    deploy(sequence(ask), price=PRICE | {"input_tokens": 1e6, "cached_input_tokens": 1e7, "cache_write_tokens": 1e8})
+
+    assert outcome(job).usage["dollars"] == 351

@@ -35,6 +35,7 @@ class PartialUsage:
     model: str
     input_tokens: int = 0
     output_tokens: int = 0
+    cache: tuple[int, int] = (0, 0)
     is_accepted: bool = False
 
     @contextmanager
@@ -58,7 +59,7 @@ class PartialUsage:
         if (scope := CURRENT.get()) is None or (execution := _live_execution(scope)) is None:
             return False
         try:
-            options.report(self.model, self.input_tokens, self.output_tokens, is_cut=True)
+            options.report(self.model, self.input_tokens, self.output_tokens, cache=self.cache, is_cut=True)
         except Invalid:  # It must not replace the call's own error.
             if execution.budgeted:
                 execution.run.replay.notes.warn(_UNCOUNTED, _UNCOUNTED_KEY, code=WarningCode.USAGE_UNCOUNTED)

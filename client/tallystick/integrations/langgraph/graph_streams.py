@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any, Final
 
 from langchain_core.messages import AIMessageChunk
@@ -39,6 +40,18 @@ def stream_error(model: str, reply: Generation, calls: list[AIMessageChunk]) -> 
             mark_futile(error)
             return error
     return None
+
+
+def cache_tokens(used: Mapping[str, Any], before: tuple[int, int] = (0, 0)) -> tuple[int, int]:
+    """Add the tokens that were read from a provider's cache, and those written to it, to the counts in `before`.
+
+    LangChain puts OpenAI's service tier before these names, and names Anthropic's writes after their lifetime.
+    """
+    details = [(name, count or 0) for name, count in (used.get("input_token_details") or {}).items()]
+    read = sum(count for name, count in details if name.endswith("cache_read"))
+    written = sum(count for name, count in details if name.endswith("cache_creation"))
+    written = written or sum(count for name, count in details if name.startswith("ephemeral_"))
+    return before[0] + read, before[1] + written
 
 
 def note_unparsed(error: BaseException, used: PartialUsage) -> None:

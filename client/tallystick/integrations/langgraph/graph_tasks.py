@@ -73,7 +73,7 @@ from tallystick.integrations.langgraph.graph_secrets import check_tool_input
 from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN
 from tallystick.integrations.langgraph.graph_storage import SubgraphStorage
-from tallystick.integrations.langgraph.graph_streams import note_unparsed, stream_error
+from tallystick.integrations.langgraph.graph_streams import cache_tokens, note_unparsed, stream_error
 from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, warn_of_repeated_tasks
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_timeouts import FailingStarts, LateModelError, Timeouts
@@ -475,6 +475,7 @@ class GraphTasks(BaseCallbackHandler):
             part.used.is_accepted = True
             part.used.input_tokens += added.get("input_tokens", 0)
             part.used.output_tokens += added.get("output_tokens", 0)
+            part.used.cache = cache_tokens(added, part.used.cache)
         if text and part and not part.is_silent:
             part.has_tokens = True
             with part.scope.entered():
@@ -500,7 +501,8 @@ class GraphTasks(BaseCallbackHandler):
             try:
                 with part.scope.entered():
                     if used.get("total_cost") != 0:  # That is how LangChain marks a reply from its cache.
-                        self._options.report(part.model, used.get("input_tokens", 0), used.get("output_tokens", 0))
+                        tokens = used.get("input_tokens", 0), used.get("output_tokens", 0)
+                        self._options.report(part.model, *tokens, cache=cache_tokens(used))
             except Invalid as refusal:
                 self._parts.get(part.ns, part).refusal = refusal
                 self._end(run_id, refusal)

@@ -156,8 +156,9 @@ async def run_graph(
             of a guardrail stands.
             The `limit` and a budget count only the calls of LangChain's chat models and LLMs.
         tool_calls: A step's options for tools, which get one attempt by default.
-        price: The dollars for a million `input_tokens` and `output_tokens`, or a function that returns the dollars
-            for a call from the model's name and those two counts.
+        price: "listed" for the prices in the package `genai-prices`, or a dict with the dollars for a million
+            `input_tokens` and `output_tokens`, and optionally `cached_input_tokens` and `cache_write_tokens`. Or pass a
+            function that returns the dollars for a call from the model's name and the first two counts.
         allowed_types: Your own classes in the state, if the graph has no checkpointer. See `TallystickSaver`.
 
     Raises:

@@ -101,3 +101,4 @@ class _MeteredModel(WrapperModel):
                 used = self._used
                 used.model, used.is_accepted = stream.model_name, True
                 used.input_tokens, used.output_tokens = stream.usage.input_tokens, stream.usage.output_tokens
+                used.cache = stream.usage.cache_read_tokens, stream.usage.cache_write_tokens
