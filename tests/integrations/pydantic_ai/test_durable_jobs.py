@@ -4,7 +4,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 from pydantic_ai import Agent, ModelResponse, RequestUsage, RunContext, TextPart
-from pydantic_ai.exceptions import ModelAPIError, RunTimedOut
+from pydantic_ai.capabilities import RetryOnModelErrors
+from pydantic_ai.exceptions import ModelAPIError, ModelHTTPError, RunTimedOut
 from pydantic_ai.models import CompletedStreamedResponse
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.models.wrapper import WrapperModel
@@ -30,7 +31,7 @@ def last(id_, text):
 
 
 class Jobs(WrapperModel):
-    """Gives its replies in order, with half a minute between two of them."""
+    """Gives its replies in order, with half a minute between two of them. None stands for an HTTP 500."""
 
     def __init__(self, *replies):
         super().__init__(TestModel())
@@ -38,7 +39,9 @@ class Jobs(WrapperModel):
 
     async def request(self, *_):
         self.requests += 1
-        return self.replies[self.requests - 1]
+        if (given := self.replies[self.requests - 1]) is None:
+            raise ModelHTTPError(500, "test")
+        return given
 
     @asynccontextmanager
     async def request_stream(self, _messages, _settings, parameters, _context=None):
@@ -130,3 +133,17 @@ def test_a_time_limit_counts_the_pauses(limit):
 
     execute(body)
     assert (model.requests, model.cancelled) == (2, ["a"])
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_the_pause_of_the_frameworks_own_attempts_is_replayed_and_retried(retries):
+    model = Jobs(*[None] * (1 + retries), last("a", "One"))
+    durability = TallystickDurability(model_calls={"attempts": 1})
+    bot = Agent(
+        model, name="bot", capabilities=[RetryOnModelErrors(retry_on=ModelHTTPError, max_attempts=2), durability]
+    )
+
+    async def body(_agent):
+        return (await bot.run("hi")).output
+
+    assert (execute(body, retries=retries), model.requests) == ("One", 2 + retries)
