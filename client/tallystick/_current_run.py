@@ -72,14 +72,9 @@ class CurrentRun:
         `f"{key}/{invoice_id}"`, or give each effect a step. A tool also runs again when its subagent has waited for an
         approval, so an effect before that subagent needs the key too.
 
-        If a step, a framework's tool or a graph's node has read the key, and its next attempt ends without reading
-        it, the run gets a warning. So it does for a skipped inner step with a key or `once_per`, a message or a child.
-        That can't be noticed if the code reads the key above the check that now stops it, takes the key as a
-        parameter, or was killed before the read was stored. A plain step stores the fact that it has read the key only
-        when it fails or begins another effect. So make such a check a step of its own.
-
-        If such code has taken its key, and a changed step inside it returns another result when it runs again, the
-        key could come to stand for another effect. The run is then held.
+        If the next attempt at a step, a framework's tool or a graph's node skips an inner step with a key or
+        `once_per`, a message or a child, the run is held. So it is if an inner step has changed. Nothing notices that
+        an attempt skips an effect which the code makes itself, so make a check that could stop it a step of its own.
 
         Raises:
             Invalid: The caller is a hook, a guardrail or an output function of a durable agent, and in no step. Or it

@@ -1232,8 +1232,8 @@ class Agent:
 
         A run that fails gives up its permits. If the limit has a concurrency of 1, another run may then change what
         this one has read in the block. So before the retry continues there with stored outcomes, the run is held. The
-        same holds for the inner steps of a step or a tool with such a limit. They also get the warning after a kill, in
-        a further attempt, and after a wait of the tool.
+        same holds for the inner steps of a step or a tool with such a limit. If they continue after a kill, in a
+        further attempt, or after a wait of the tool, the run gets a warning instead.
 
         If the code leaves the block while one of its steps is still in an attempt, as after a cancel or an error in
         `asyncio.gather`, the permit is kept for that attempt for up to ten minutes. Attempts that begin later don't
@@ -1500,7 +1500,7 @@ class Agent:
                 name of a function still counts. Each lambda needs its own key, and so does each edit in a step, tool
                 or graph node. A retry doesn't take a different edit of its error handler for its own. The
                 captured values include the public attributes of an object, but not those of further objects in it. If
-                a step runs again and its edit has other values, the earlier edit stays, and the run gets a warning.
+                a step runs again and its edit has other values, the earlier edit stays.
 
         Raises:
             Invalid: The call is not made in a workflow of this agent or lacks a needed key, the function changes a

@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, SupportsFloat, TypedDict, cast
 
 from tallystick._model.limit import Limit
 from tallystick._util.context_variables import setting
+from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT, OWN_COUNTS
 from tallystick.runs.http_errors import is_rejection
@@ -127,7 +128,8 @@ class LoopOptions:
         elif _dollars(price, model, _MILLION, _MILLION):  # A free model needs no counts.
             unknown["dollars"] = _NO_TOKENS
             if not is_cut:
-                (scope.run.warn if scope else warn_once)(f"the model {model!r} {_NO_TOKENS}")
+                warn = scope.run.warn if scope else warn_once
+                warn(f"the model {model!r} {_NO_TOKENS}", code=WarningCode.USAGE_UNCOUNTED)
         for name, why in unknown.items():
             if execution and name in execution.budgeted:
                 text = f"the budget for {name} can't count a call, since the model {model!r} {why}"
