@@ -24,14 +24,16 @@ async def complete(messages, tools=(), on_token=lambda _token: None):
         tokens += 1  # Most models send one token at a time. Use your service's own figures for a bill.
         if token := delta.get("content"):
             on_token(token)
-            await tallystick.emit(token)
+            if tallystick.current_run():
+                await tallystick.emit(token)
             content += token
         for part in delta.get("tool_calls") or ():  # A call arrives in parts, too.
             call = calls.setdefault(part.get("index", part.get("id")), {"id": part.get("id"), "type": "function"})
             function = call.setdefault("function", {"name": "", "arguments": ""})
             for field in function:
                 function[field] += part.get("function", {}).get(field) or ""
-    tallystick.usage(output_tokens=tokens)
+    if tallystick.current_run():
+        tallystick.usage(output_tokens=tokens)
     return {"role": "assistant", "content": content, **({"tool_calls": list(calls.values())} if calls else {})}
 
 

@@ -44,13 +44,18 @@ async def draft():
     return 1
 
 
+@tallystick.step
+async def mark(agent):
+    await agent.append(ops.set("/after", 1))
+
+
 async def finishes(_agent):
     await draft()
 
 
 async def raises(agent):
     await draft()
-    await agent.append(ops.set("/after", 1))
+    await mark(agent)
     raise ValueError
 
 
