@@ -84,6 +84,7 @@ class Reason(enum.StrEnum):
     CHANGED_DEPENDENCIES = "CHANGED_DEPENDENCIES"
     EFFECT_IN_DOUBT = "EFFECT_IN_DOUBT"
     GRAPH_NOT_DURABLE = "GRAPH_NOT_DURABLE"
+    AGENT_NOT_DURABLE = "AGENT_NOT_DURABLE"
     AGENT_BUSY = "AGENT_BUSY"
     SCHEMA_NOT_FOUND = "SCHEMA_NOT_FOUND"
     SCHEMA_CONFLICT = "SCHEMA_CONFLICT"
@@ -466,6 +467,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     ),
     Reason.EFFECT_IN_DOUBT: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.GRAPH_NOT_DURABLE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
+    Reason.AGENT_NOT_DURABLE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.AGENT_BUSY: ErrorRule(
         Conflict, StatusCode.ABORTED, "Wait for that run, or start this one with another `if_busy`."
     ),

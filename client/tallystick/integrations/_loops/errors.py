@@ -40,7 +40,8 @@ def ends_turn(refusal: Refused) -> bool:
 
 def unsupported(name: str, what: str, remedy: str) -> Invalid:
     """Return the error for something whose work a replay would repeat."""
-    return Invalid(f"agent {name!r} cannot be made durable with {what}. {remedy}", metadata={"loop": name})
+    message = f"agent {name!r} cannot be made durable with {what}. {remedy}"
+    return Invalid(message, reason=Reason.AGENT_NOT_DURABLE, metadata={"loop": name})
 
 
 def check_own_reply(name: str, stored: dict[str, JSON], *, is_openai: bool) -> None:
