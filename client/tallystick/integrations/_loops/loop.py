@@ -418,6 +418,21 @@ class Loop:
             await _confirm(key, Divergence("refused_call", message, "", label))
         await self._repeat_old_mark("readmit", place)
 
+    async def note_request(self, label: str, place: JSON) -> None:
+        """In a model call that may have an effect, store that it is sent. Hold the run if it has been sent before."""
+        scope = self.scope or _scope()
+        replay, name = scope.run.replay, first_call_name(label, place, scope.identity, self.id)
+        sent_id, stored = digest_of(["sent", name]), replay.stored.by_name.get(name)
+        if (times := len(replay.notes.numbered(BEGUN, sent_id))) or (stored and stored.is_old):
+            message = (
+                f"Agent {self.name!r} has sent a request that lets the provider call a hosted tool, and has no reply "
+                "to it, so its effect may have happened. Cancel this run, or choose `repeat` to send it again."
+            )
+            await _confirm(digest_of(["resend", name, times]), Divergence("hosted_call", message, "", label))
+        replay.notes.add(BEGUN, digest_of([sent_id, times]), {})
+        with outside_runs():
+            await replay.notes.write()
+
     def missing_result(self, place: JSON) -> str:
         """Return the text that the model gets for a tool call that has no result when the loop is cut off."""
         if self._answers.get(str(place), True) is not True:
@@ -491,12 +506,11 @@ class Loop:
             _scope().run.replay.notes.warn(warning, code=WarningCode.APPROVAL_DIFFERS)
         return call.restored()
 
-    def _approved_call(
-        self, place: JSON, tool: str, arguments: JSON, schema: Schema, *, is_new: bool = False
-    ) -> ApprovedCall:
-        notes, key = _scope().run.replay.notes, digest_of(["schema", self._first_name(f"approval/{tool}", place)])
-        if (note := notes.get(BEGUN, key)) is None and is_new:
-            note = notes.add(BEGUN, key, {"schema": schema_text(schema)})
+    def _approval_key(self, place: JSON, tool: str) -> str:
+        return digest_of(["schema", self._first_name(f"approval/{tool}", place)])
+
+    def _approved_call(self, place: JSON, tool: str, arguments: JSON, schema: Schema) -> ApprovedCall:
+        note = _scope().run.replay.notes.get(BEGUN, self._approval_key(place, tool))
         return ApprovedCall(tool, arguments, json.loads(note.value["schema"]) if note else schema, schema)
 
     def replays_result(self, label: str, place: JSON) -> bool:
@@ -520,18 +534,20 @@ class Loop:
         *,
         is_hosted: bool = False,
         metadata: JSON = None,
+        full_name: str = "",
     ) -> bool:
         """Ask a person whether a tool may be called. The step around the question ties its answer to this place.
 
         Args:
             is_hosted: the model's provider makes the call, so it has no step.
             metadata: what the tool wants the person to know. It must be the same in each replay.
+            full_name: the name in the question, if the tool has a namespace.
         """
 
         async def ask() -> object:
             turn_key = cast("list[JSON]", self.id)[1]
             question = {
-                "tool": tool,
+                "tool": note.value.get("name", tool) if note else tool,
                 "arguments": _storable(shown),
                 **({"metadata": _storable(metadata)} if metadata else {}),
                 **({"turn_key": turn_key} if turn_key else {}),  # The calls for two customers may be equal otherwise.
@@ -551,7 +567,10 @@ class Loop:
             return True  # A deploy has added the approval since that call, which no answer could undo.
         if not made and self.tool_calls.was_refused(f"approval/{tool}", place):
             return False
-        approved = self._approved_call(place, tool, arguments, schema, is_new=not was_asked)
+        notes, key = _scope().run.replay.notes, self._approval_key(place, tool)
+        if (note := notes.get(BEGUN, key)) is None and not was_asked:  # A replay must ask the same.
+            note = notes.add(BEGUN, key, {"schema": schema_text(schema), "name": full_name or tool})
+        approved = self._approved_call(place, tool, arguments, schema)
         if is_dry_run() and self.awaits_approval(place, tool):
             approved.check_before_deploy()
         shown = approved.shown()

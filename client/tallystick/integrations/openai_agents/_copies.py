@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache, partial
 from random import Random
 from typing import Any, Final, cast
@@ -36,7 +37,7 @@ from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
-from tallystick.integrations._loops.errors import check_own_reply, refusal_in, unsupported
+from tallystick.integrations._loops.errors import check_own_reply, refusal_in
 from tallystick.integrations._loops.failed_tools import end_failed_tool
 from tallystick.integrations._loops.hidden_results import HiddenResults
 from tallystick.integrations._loops.loop import DECLINED, NO_RESULT, REFUSED, UNRELEASED, Loop
@@ -47,6 +48,8 @@ from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
+from tallystick.integrations.openai_agents._refusals import check_agent, check_tool
+from tallystick.integrations.openai_agents._requests import Request, as_given, with_timeout_in_step
 from tallystick.runs.current import CURRENT
 from tallystick.runs.http_errors import TRANSIENT_EVENTS
 from tallystick.runs.json_conversion import Types
@@ -59,7 +62,6 @@ from tallystick.workflows.values import Suspended
 logger = logging.getLogger(__name__)
 
 _ORIGINAL: Final = "tallystick_original"
-_LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)
 _CONTENT: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
 _UNCHECKED_STREAM: Final = (
     "a model's stream had no usage, so Tallystick couldn't check that its reply is complete. Give the agent "
@@ -81,7 +83,7 @@ class DurableCopies:
         self.options: Final = options
         self.input_verdicts: Final = InputVerdicts()
         self.has_started = False
-        self.has_guardrails = self.has_hooks = self.omits_reasoning_ids = False
+        self.has_guardrails = self.has_hooks = self.omits_reasoning_ids = self.checks_before_approval = False
         self.checks_output = False
         """An output guardrail has yet to pass the turn's answer."""
         self.unchecked: ReplyText | None = None
@@ -94,6 +96,8 @@ class DurableCopies:
         self._last_output: list[Any] = []
         self._has_handled_error = False
         self._verdicts: dict[str, list[dict[str, Any]]] = {}
+        self._custom_data: dict[str, tuple[object, str | Exception]] = {}
+        """By the id of a call, its stored output, and the JSON or the error that was extracted from the original."""
         self._hidden = HiddenResults(loop)
         self._agents: dict[int, Agent[Any]] = {}
         self._replies = 0
@@ -141,7 +145,10 @@ class DurableCopies:
             return [self._tool(each, made) for each in await type(agent).get_all_tools(made, run_context)]
 
         if id(agent) not in self._agents:
-            made = self._agents[id(agent)] = _copy(agent, model=self.model(agent.model), get_all_tools=get_all_tools)
+            check_agent(self.loop, agent)
+            made = self._agents[id(agent)] = _copy(agent, **_unloaded(agent))
+            vars(made).update(model=self.model(agent.model), get_all_tools=get_all_tools)
+            made.model_settings = with_timeout_in_step(made.model_settings)
             if len(self._agents) == 1:  # The SDK runs only the input guardrails of the starting agent.
                 made.input_guardrails = self.guardrails("agent", agent.input_guardrails)
             made.output_guardrails = self.guardrails("agent", agent.output_guardrails)
@@ -168,10 +175,10 @@ class DurableCopies:
 
         return [copied(at, _original(each)) for at, each in enumerate(given)]
 
-    def restore_output_types(self) -> None:
-        """Let the `last_agent` of a result have its own type again, which the program may read or clone."""
+    def restore_agents(self) -> None:
+        """Let the `last_agent` of a result have its own type and timeout again, which the program may read or clone."""
         for each in self._agents.values():
-            each.output_type = _original(each).output_type
+            each.output_type, each.model_settings = _original(each).output_type, as_given(each.model_settings)
 
     def _output_schema(self, given: Any) -> agents.AgentOutputSchemaBase:
         is_schema = isinstance(given, agents.AgentOutputSchemaBase)
@@ -235,9 +242,11 @@ class DurableCopies:
     # Model calls. Both kinds store the same, so a deploy may change from one to the other.
 
     async def _respond(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
+        call = Request(args, kwargs)
+
         async def request(used: PartialUsage) -> ModelResponse:
             try:
-                reply = await model.get_response(*args, **kwargs)
+                reply = await model.get_response(*call.args, **call.kwargs)
             except agents.ModelBehaviorError:
                 used.is_accepted = True  # The provider has replied, but the SDK keeps that reply's usage private.
                 raise
@@ -245,16 +254,18 @@ class DurableCopies:
                 self.loop.emit(Response.model_construct(output=reply.output).output_text)
             return reply
 
-        reply = await self._reply(model, request)
+        reply = await self._reply(model, call, request)
         if self.has_guardrails:
             self._held_text.append(Response.model_construct(output=reply.output).output_text)
         return reply
 
     async def _stream(self, model: Model, *args: Any, **kwargs: Any) -> AsyncIterator[ResponseCompletedEvent]:
+        call = Request(args, kwargs)
+
         async def request(used: PartialUsage) -> ModelResponse:
             response, items, last = None, [], None
             try:
-                async for event in model.stream_response(*args, **kwargs):
+                async for event in model.stream_response(*call.args, **call.kwargs):
                     last, used.is_accepted = event, True
                     if so_far := getattr(getattr(event, "response", None), "usage", None):
                         used.input_tokens, used.output_tokens = so_far.input_tokens or 0, so_far.output_tokens or 0
@@ -270,10 +281,9 @@ class DurableCopies:
                 kind = last.type if last else "no event"
                 problem = f"the model's stream ended with {kind}, and has no complete response"
                 raise agents.ModelBehaviorError(problem) from _transient_cause(last)
-            settings = args[2] if len(args) > 2 else kwargs["model_settings"]
             # The SDK hides a compatible server's finish reason, but the usage comes after that.
             if isinstance(model, agents.OpenAIChatCompletionsModel) and not response.usage:
-                if settings.include_usage:
+                if call.settings.include_usage:
                     raise unfinished_stream(model.model, "leave out include_usage, or use run_agent", "its usage")
                 warn_once(_UNCHECKED_STREAM)
             usage = deserialize_usage({"requests": 1, **(response.usage.model_dump() if response.usage else {})})
@@ -286,7 +296,7 @@ class DurableCopies:
         if self.checks_output and self.loop.scope and not self.loop.is_subagent:
             self.unchecked = ReplyText(self.loop, self.loop.scope, self._replies)
             self.unchecked.begin(f"model/{self.loop.name}", self._replies + 1)
-        reply = await self._reply(model, request)
+        reply = await self._reply(model, call, request)
         response = Response.model_construct(id=reply.response_id, output=reply.output, usage=vars(reply.usage))
         if self.unchecked:
             self._streamed_text = response.output_text
@@ -297,12 +307,17 @@ class DurableCopies:
         goes_on = getattr(reply, "end_turn", None) is False
         yield cast("Any", model).with_turn_decision(event, end_turn=False) if goes_on else event
 
-    async def _reply(self, model: Model, request: Any) -> ModelResponse:
+    async def _reply(self, model: Model, call: Request, request: Any) -> ModelResponse:
+        label, place = f"model/{self.loop.name}", self._replies + 1
+
         async def attempt() -> object:
             name = str(getattr(model, "model", type(model).__name__))
+            if call.may_act:
+                await self.loop.note_request(label, place)
             try:
-                with (used := PartialUsage(name)).counted_if_cut(self.options):
-                    reply = await request(used)
+                async with call.timed():
+                    with (used := PartialUsage(name)).counted_if_cut(self.options):
+                        reply = await request(used)
             except agents.ModelBehaviorError as error:
                 if any(each in error.message for each in _AT_TOKEN_LIMIT):
                     mark_futile(error)
@@ -315,7 +330,8 @@ class DurableCopies:
 
         if not self._replies:
             await self._keep_input_blocked()
-        stored = await self.loop.call(f"model/{self.loop.name}", self._replies + 1, attempt, self.options.model)
+        retry = replace(self.options.model, attempts=1) if call.may_act else self.options.model
+        stored = await self.loop.call(label, place, attempt, retry)
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])
@@ -347,8 +363,7 @@ class DurableCopies:
     # Tool calls
 
     def _tool(self, tool: Tool, agent: Agent[Any]) -> Tool:
-        if isinstance(tool, _LOCAL_TOOLS) or getattr(tool, "executor", None) is not None:
-            raise unsupported(agent.name, f"a {type(tool).__name__}", "Give it a function tool instead")
+        check_tool(self.loop, agent, tool)
         if isinstance(tool, agents.HostedMCPTool) and tool.on_approval_request is None:
             return _copy(tool, on_approval_request=self._approve_hosted)
         if not isinstance(tool, FunctionTool):
@@ -367,6 +382,7 @@ class DurableCopies:
                 for at, each in enumerate(tool.tool_output_guardrails or ())
             ],
             tool_input_guardrails=[approval, *guardrails],
+            custom_data_extractor=tool.custom_data_extractor and partial(self._extract, tool),
             needs_approval=False,
             timeout_seconds=None,  # It applies within the step, so that a timeout is stored too.
         )
@@ -416,10 +432,18 @@ class DurableCopies:
             plain = to_jsonable_python(output) if is_for_code else _for_model(output)
             if (self.has_hooks or agent.hooks or callable(agent.tool_use_behavior)) and repr(plain) != repr(output):
                 warn_once(HOOK_WARNING.format(tool.name))
-            if not tool.tool_output_guardrails or repr(plain) == repr(output):
-                return {"output": plain}
-            verdicts = await _judge(tool, agents.ToolOutputGuardrailData(context, agent, output))
-            return {"output": plain, "verdicts": verdicts}
+            found: dict[str, Any] = {"output": plain}
+            if tool.tool_output_guardrails and repr(plain) != repr(output):
+                found["verdicts"] = await _judge(tool, agents.ToolOutputGuardrailData(context, agent, output))
+            is_released = all(each["behavior"]["type"] == "allow" for each in found.get("verdicts", ()))
+            if tool.custom_data_extractor and is_released and repr(plain) != repr(output):
+                item = agents.ItemHelpers.tool_call_output_item(cast("Any", context.tool_call), plain)
+                try:
+                    data = await _extracted(tool, agents.FunctionToolCustomDataContext(context, tool, output, item))
+                    found["custom_data"] = json.dumps({**(data or {})}, allow_nan=False)
+                except Exception as error:  # noqa: BLE001 - raised once the result is stored, which a retry keeps
+                    self._custom_data[context.tool_call_id] = plain, error
+            return found
 
         place, chosen = self._places[context.tool_call_id], parsed_arguments(arguments)
         refusal = self._hidden.refusal(place)
@@ -440,8 +464,12 @@ class DurableCopies:
         call = partial(self.loop.call, is_tool=True, is_blocking=_is_blocking(tool), on_outcome=fill_in)
         stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
+        if "custom_data" in stored:
+            self._custom_data[context.tool_call_id] = stored["output"], stored["custom_data"]
         if spent is None:
             await self._in_tool(check_replayed_tool(function, context.context, stored))
+            if tool.name == "read_skill" and any(getattr(agent, each, ()) for each in ("skills", "plugins")):
+                await tool.on_invoke_tool(context, arguments)  # Only this read unlocks the skill's files and scripts.
         else:
             self._hidden.forget(place)  # If a retry has made the call again, its new result is judged anew.
         if "usage" in stored and spent is None:  # The replay has skipped the subagents.
@@ -453,6 +481,15 @@ class DurableCopies:
         if "final" in stored:
             return _restored_final(final_type or Any, stored)
         return stored["output"]
+
+    async def _extract(self, tool: FunctionTool, given: agents.FunctionToolCustomDataContext) -> Any:
+        """Return the custom data of a result. That of an object was extracted in its step, which stores only text."""
+        output, data = self._custom_data.pop(given.tool_context.tool_call_id, (None, None))
+        if data is None or output != given.output:  # A guardrail may have replaced it.
+            return await self._in_tool(_extracted(tool, replace(given, tool=tool)))
+        if isinstance(data, Exception):
+            raise data
+        return json.loads(data)
 
     def _keep_call(self, place: JSON, call: Any) -> Callable[[object], None]:
         """Add a call to `tool_items`. Return a function that sets its output in place, even while the turn is saved."""
@@ -504,10 +541,14 @@ class DurableCopies:
             not is_decided and await self._in_tool(_needs_approval(tool, data.context))
         )
         if asks:
+            for each in (self.checks_before_approval and tool.tool_input_guardrails) or ():
+                if loop.has_begun(f"approval/{tool.name}", place):
+                    await self._in_tool(each.run(data))  # Its own calls are counted. It decides after the answer.
+                elif (verdict := await self._admit(tool, each, data)).behavior["type"] != "allow":
+                    return verdict
             self._keep_call(place, data.context.tool_call)
-            if not await self._in_tool(
-                loop.approve(place, tool.name, parsed_arguments(arguments), tool.params_json_schema)
-            ):
+            approve = partial(loop.approve, full_name=tool.qualified_name)
+            if not await self._in_tool(approve(place, tool.name, parsed_arguments(arguments), tool.params_json_schema)):
                 return ToolGuardrailFunctionOutput.reject_content(DECLINED)
         return ToolGuardrailFunctionOutput.allow()
 
@@ -524,9 +565,25 @@ class DurableCopies:
     async def _approve_hosted(self, request: agents.MCPToolApprovalRequest) -> agents.MCPToolApprovalFunctionResult:
         call, place = request.data, self._places[request.data.id]
         await self.input_verdicts.wait()
-        is_approved = await self.loop.approve(place, call.name, parsed_arguments(call.arguments), {}, is_hosted=True)
+        approve = partial(self.loop.approve, is_hosted=True, full_name=f"{call.server_label}.{call.name}")
+        is_approved = await approve(place, call.name, parsed_arguments(call.arguments), {})
         self._hosted_answers[call.id] = is_approved
         return {"approve": is_approved}
+
+
+def _unloaded(agent: Agent[Any]) -> dict[str, Any]:
+    """Return the attributes with which a copy loads `lazy` values by itself. It would otherwise spoil the original."""
+    try:
+        for name in ("instructions", "tools", "skills", "plugins"):
+            getattr(agent, name, None)
+    except agents.UserError:
+        return vars(agent.clone())
+    return {}
+
+
+async def _extracted(tool: FunctionTool, given: agents.FunctionToolCustomDataContext) -> Any:
+    data = tool.custom_data_extractor and tool.custom_data_extractor(given)
+    return await data if inspect.isawaitable(data) else data
 
 
 def _parameters(tool: Any) -> type[BaseModel]:

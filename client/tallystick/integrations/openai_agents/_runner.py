@@ -21,10 +21,13 @@ from tallystick.integrations._loops.errors import is_cancelled, unsupported
 from tallystick.integrations._loops.loop import open_loop, with_inherited
 from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
 from tallystick.integrations.openai_agents._copies import DurableCopies
+from tallystick.integrations.openai_agents._refusals import loaded_tools
+from tallystick.integrations.openai_agents._requests import with_timeout_in_step
 from tallystick.integrations.openai_agents._turn_session import TurnSession
 from tallystick.workflows.direct_model_calls import watch_runner
 
 _AROUND: Final[ContextVar[DurableCopies | None]] = ContextVar("tallystick_openai_loop", default=None)
+_TOOL_TRIPWIRES: Final = (agents.ToolInputGuardrailTripwireTriggered, agents.ToolOutputGuardrailTripwireTriggered)
 
 
 async def run_agent(
@@ -154,6 +157,7 @@ async def _run[ResultT: (RunResult, RunResultStreaming)](
             raise
         except agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered:
             await copies.loop.withdraw_text(only_last=False)
+            await _save_tripped(copies, session)
             raise
         except Exception as error:
             if isinstance(error, agents.ModelBehaviorError) and not copies.loop.has_outage:
@@ -163,6 +167,8 @@ async def _run[ResultT: (RunResult, RunResultStreaming)](
             _drop_unchecked(copies, session)
             if copies.loop.has_outage:
                 await _save_so_far(copies, session)
+            elif isinstance(error, _TOOL_TRIPWIRES):
+                await _save_tripped(copies, session)
             raise
         copies.loop.unsaved.withdraw()
         await copies.loop.before_return()
@@ -182,6 +188,21 @@ async def _save_so_far(copies: DurableCopies, session: TurnSession | None) -> No
             await session.store_prompt()
         else:
             copies.loop.warn_of_unchecked_prompt()
+
+
+async def _save_tripped(copies: DurableCopies, session: TurnSession | None) -> None:
+    """Save the tool calls of a turn that a guardrail has ended, unless it has rejected the turn's input."""
+    if (
+        session is not None
+        and (scope := copies.loop.scope)
+        and copies.input_verdicts.have_passed
+        and copies.tool_items()
+    ):
+        replay = scope.run.replay
+        has_gone_on = replay.stored.has_old_calls and replay.journal.is_behind(scope)  # Earlier releases saved nothing.
+        if not has_gone_on or copies.loop.has_begun("session/read", "part 1"):
+            session.drop_answer()
+            await _save_so_far(copies, session)
 
 
 def _drop_unchecked(copies: DurableCopies, session: TurnSession | None) -> None:
@@ -211,13 +232,16 @@ def _durable(
         session_id = getattr(options.get("session"), "session_id", None)
         history_ids = [session_id, options.get("conversation_id"), options.get("previous_response_id")]
         if loop.given:
-            functions = [getattr(each, "__wrapped__", None) for each in agent.tools]
+            functions = [getattr(each, "__wrapped__", None) for each in loaded_tools(agent)]
             loop.given.add({"conversation": history_ids}, functions)
         copies = DurableCopies(loop, steps, around := _AROUND.get())
         copies.has_guardrails = bool(config.input_guardrails or config.output_guardrails)
         copies.checks_output = bool(config.output_guardrails)
         copies.omits_reasoning_ids = config.reasoning_item_id_policy == "omit"
         copies.has_hooks, copies.usage = bool(options.get("hooks")), getattr(options.get("context"), "usage", None)
+        copies.checks_before_approval = getattr(config.tool_execution, "pre_approval_tool_input_guardrails", False)
+        if config.model_settings:
+            config = replace(config, model_settings=with_timeout_in_step(config.model_settings))
         provider = copies.provider(config.model_provider)
         if config.input_guardrails:
             config = replace(config, input_guardrails=copies.guardrails("config", config.input_guardrails))
@@ -234,7 +258,7 @@ def _durable(
                 raise copies.suspension from None
             raise
         finally:
-            copies.restore_output_types()
+            copies.restore_agents()
             _AROUND.set(around)
 
 

@@ -1,0 +1,64 @@
+"""What the step of a model call must know about its request: its timeout, and whether it may have an effect."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any, Final
+
+import agents
+from agents import ModelSettings
+
+_TIMEOUT: Final = "tallystick_timeout_s"
+_PARAMETERS: Final = ("system_instructions", "input", "model_settings", "tools")
+
+
+def with_timeout_in_step(settings: ModelSettings) -> ModelSettings:
+    """Hide a timeout from the SDK's runner, which would count the step's pauses and its wait for a permit.
+
+    As one of the `extra_args`, it is still the SDK that chooses between the settings of an agent and those of a run.
+    """
+    if settings.timeout is None:
+        return settings
+    return replace(settings, timeout=None, extra_args={**(settings.extra_args or {}), _TIMEOUT: settings.timeout})
+
+
+def as_given(settings: ModelSettings) -> ModelSettings:
+    """Undo `with_timeout_in_step`."""
+    if _TIMEOUT not in (extra := dict(settings.extra_args or {})):
+        return settings
+    return replace(settings, timeout=extra.pop(_TIMEOUT), extra_args=extra or None)
+
+
+class Request:
+    """The arguments of `get_response` or `stream_response`, with the settings that the program has given."""
+
+    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        hidden = given["model_settings"]
+        self.settings: Final = as_given(hidden)
+        self.args: list[Any] = [self.settings if each is hidden else each for each in args]
+        self.kwargs: dict[str, Any] = {key: self.settings if each is hidden else each for key, each in kwargs.items()}
+        self.may_act: Final = _may_act(given["tools"], given["input"])
+        """The provider may call a hosted MCP tool for this request, and takes no key that would stop a second call."""
+
+    @asynccontextmanager
+    async def timed(self) -> AsyncIterator[None]:
+        """Raise the SDK's `ModelTimeoutError` if the block takes longer than the `timeout` of the settings."""
+        try:
+            async with asyncio.timeout(timeout_s := self.settings.timeout) as limit:
+                yield
+        except TimeoutError as error:
+            if timeout_s is None or not limit.expired():
+                raise
+            raise agents.ModelTimeoutError(timeout_s) from error
+
+
+def _may_act(tools: list[agents.Tool], prompt: str | list[Any]) -> bool:
+    hosted = (each.tool_config for each in tools if isinstance(each, agents.HostedMCPTool))
+    items = [each for each in prompt if isinstance(each, dict)] if isinstance(prompt, list) else []
+    approved = {each.get("approval_request_id") for each in items if each.get("approve")}
+    made = {each.get("approval_request_id") for each in items if each.get("type") == "mcp_call"}
+    return bool(approved - made) or any(each.get("require_approval") != "always" for each in hosted)
