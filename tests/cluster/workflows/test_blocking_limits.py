@@ -14,7 +14,6 @@ import tallystick
 import tallystick.sync
 import tallystick.testing
 from tallystick.runs.limits import permits
-from tallystick.runs.pitfalls import warn_once
 from tests.wait import WITHIN_S, until, until_sync
 
 pytestmark = pytest.mark.slow
@@ -99,10 +98,9 @@ async def occupying_a_block(agent):
 @pytest.mark.parametrize(
     "workflow", [occupying, occupying_a_thread, occupying_inside_a_step, occupying_a_block], ids=lambda each: each.name
 )
-async def test_a_worker_warns_if_a_thread_outlives_the_permit_of_a_forced_cancel(tmp_path, caplog, workflow):
+async def test_a_forced_cancel_frees_the_permit_of_a_thread_and_its_worker_warns(tmp_path, caplog, workflow):
     began.clear()
     may_end.clear()
-    warn_once.cache_clear()
     async with tallystick.connect(tmp_path / "store", timeout_s=60) as client:
         with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as blocking:
             async with AsyncExitStack() as stack:
@@ -114,7 +112,7 @@ async def test_a_worker_warns_if_a_thread_outlives_the_permit_of_a_forced_cancel
                 run = await client.agent("a").start(workflow)
                 await until(began.is_set)
                 await run.cancel(force=True)
-                await until(lambda: "while it worked under limit 'mutex'" in caplog.text)
+                await until(lambda: "[LEASE_LOST]" in caplog.text)
                 assert [each async for each in client.permits()] == []
 
 

@@ -13,6 +13,7 @@ from agents.memory import resolve_session_limit
 
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
+from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.loop import (
     KEPT_PLACEHOLDER,
@@ -149,7 +150,7 @@ class TurnSession:
             if self._writes and None not in self._writes and await self._read_once("cleared", self._lacks_parts):
                 items = whole
             if items is not whole and self._loop.scope and self._has_outdated_result(whole):
-                self._loop.scope.run.replay.notes.warn(KEPT_PLACEHOLDER)
+                self._loop.scope.run.replay.notes.warn(KEPT_PLACEHOLDER, code=WarningCode.CONVERSATION_DIFFERS)
             await self._add(None, items)
 
     def _has_outdated_result(self, whole: list[Any]) -> bool:
@@ -198,7 +199,10 @@ class TurnSession:
             await self._loop.call("session/add", part, add, RetryPolicy())
             self._added.add(part)
         if items and not isinstance(session, TallystickSession) and not await self._read(1):
-            warn_once("a session has lost its turn. A replay repeats clear_session and pop_item, so put them in steps")
+            warn_once(
+                "a session has lost its turn. A replay repeats clear_session and pop_item, so put them in steps",
+                code=WarningCode.CONVERSATION_DIFFERS,
+            )
 
     async def _read(self, limit: int | None) -> list[TResponseInputItem]:
         with outside_runs():

@@ -16,6 +16,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.usage import RequestUsage
 
 from tallystick._util.context_variables import setting
+from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.runs.pitfalls import warn_once
@@ -68,7 +69,8 @@ def count_rejected(attempts: Iterable[ModelRequestAttempt], options: LoopOptions
         if options.model.limit:
             warn_once(
                 f"a request to {each.model_name} has failed or was rejected. A FallbackModel takes one permit for all "
-                "the models that it tries, so declare a lower rate in the limit if they share a quota"
+                "the models that it tries, so declare a lower rate in the limit if they share a quota",
+                code=WarningCode.LIMIT_EXCEEDED,
             )
         if each.usage and (each.outcome == "rejected" or each.usage.input_tokens):
             _report(options, each.model_name, each.usage)
