@@ -77,16 +77,16 @@ async def revise(agent, how, *, waits_for_value=False):
     await agent.edit_context("plan", lambda plan: globals()[how](plan, "done"), key="end")
 
 
-async def is_refused(client, how, *, has_other_writer=True, **options):
+async def is_refused(client, how, *, has_other_writer=True, other="other", **options):
     async with client.worker(revise):
         await client.agent("lead").run(write, how.__name__, "first")
         run = await client.agent("ann").start(revise, how.__name__, **options)
         await has_status(run, "waiting")
         if has_other_writer:
-            await client.agent("bob").run(write, how.__name__, "other")
+            await client.agent("bob").run(write, how.__name__, other)
         (ended,) = await asyncio.gather(run.result(), return_exceptions=True)
     assert ended is None or ended.reason is tallystick.Reason.MERGE_CONFLICT
-    assert ("done" in str(await client.stored_context("plan").to_json())) <= (ended is None)
+    assert ("done" in str(await client.stored_context("plan").to_json())) <= (ended is None or other == "done")
     return ended is not None
 
 
@@ -95,6 +95,12 @@ async def is_refused(client, how, *, has_other_writer=True, **options):
 @simulated(contexts=True)
 async def test_replacing_the_change_of_another_is_refused(cluster, client, how, has_other_writer):
     assert await is_refused(client, how, has_other_writer=has_other_writer) == has_other_writer
+
+
+@pytest.mark.parametrize("how", [set_key, set_field, set_register, refill_list])
+@simulated(contexts=True)
+async def test_replacing_it_by_an_equal_value_is_refused_too(cluster, client, how):
+    assert await is_refused(client, how, other="done")
 
 
 @pytest.mark.parametrize("how", [set_own_key, append_to_list, extend_key, extend_field, extend_text])

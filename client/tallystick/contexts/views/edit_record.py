@@ -28,7 +28,6 @@ type _Place = tuple[str, str | None]
 @dataclass(slots=True)
 class _Change:
     read: Callable[[], object]
-    old: object
     is_seen: bool
     is_replaced: bool = False
 
@@ -57,7 +56,7 @@ class EditRecord:
         if self._content is not None and place not in self._changes and len(self._changes) < _PLACES:
             old = showable(read())
             is_seen = old in (None, "", [], self._last_read(place)) or self._digest(place, old) in self._own_values
-            self._changes[place] = _Change(read, old, is_seen)
+            self._changes[place] = _Change(read, is_seen)
         if change := self._changes.get(place):
             change.is_seen = change.is_seen or not self.reads.isdisjoint([place, (place[0], None)])
             change.is_replaced = change.is_replaced or (replaces and not change.is_seen)
@@ -74,8 +73,7 @@ class EditRecord:
             Conflict: the function has replaced a value that the run hasn't seen.
         """
         for place, change in self._changes.items():
-            new = showable(change.read())
-            if change.is_replaced and new != change.old:
+            if change.is_replaced:  # Even by an equal value: two runs that each take 1 from 10 both arrive at 9.
                 raise refused(
                     Conflict(
                         f"an edit of context {self._context!r} would replace a value in {place[0]!r} that someone else "
@@ -85,8 +83,8 @@ class EditRecord:
                         advice="Read the value inside the edit's function, or read the context again before the edit.",
                     )
                 )
-            if change.is_seen or change.is_replaced:
-                self.new_values.append(self._digest(place, new))
+            if change.is_seen:
+                self.new_values.append(self._digest(place, showable(change.read())))
 
     def _last_read(self, place: _Place) -> JSON:
         root = (self._content or {}).get(place[0])
