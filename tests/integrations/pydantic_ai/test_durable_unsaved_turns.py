@@ -2,10 +2,12 @@
 
 import asyncio
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 
 import pytest
 from pydantic_ai import Agent, ModelHTTPError
+from pydantic_ai.conversation_store import ConversationConflict
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 
@@ -93,6 +95,42 @@ def test_outside_a_workflow_a_block_saves_an_agent_without_the_adapter_too():
         return await saved_texts(store)
 
     assert simulate(scenario) == ["hi", "done: hi"]
+
+
+@pytest.mark.parametrize("place", ["workflow", "no run", "no adapter"])
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_turn_with_message_history_is_saved_or_refused(is_new, place):
+    async def talk(client):
+        store, agent = TallystickConversationStore(client), bot()
+        if place == "no adapter":
+            agent = Agent(FunctionModel(respond))
+        if not is_new:
+            async with store.turn("ann") as conversation:
+                await agent.run("hello", conversation=conversation)
+        try:
+            async with store.turn("ann") as conversation:
+                await agent.run("hi", message_history=conversation.messages)
+        except tallystick.Invalid as error:
+            return error.reason.name
+        except ConversationConflict:  # Only a workflow appends a turn that lacks the newest revision.
+            return "conflict"
+        return await saved_texts(store)
+
+    found = execute(lambda agent: talk(agent.client)) if place == "workflow" else simulate(lambda _, each: talk(each))
+    later = ["hello", "done: hello", "hi", "done: hi"] if place == "workflow" else "conflict"
+    assert found == ("NOT_RECORDED" if is_new else later)
+
+
+def test_a_step_may_save_the_messages_of_an_agent_that_had_no_conversation():
+    async def body(agent):
+        async with (store := TallystickConversationStore(agent.client)).turn("ann") as conversation:
+            result = await bot().run("hi")
+            PROGRAM["save"] = partial(store.save, replace(conversation, messages=result.all_messages()))
+            await save_in_step()
+            await agent.sleep(60)
+        return await saved_texts(store)
+
+    assert execute(body) == ["hi", "done: hi"]
 
 
 def paying_bot(model):

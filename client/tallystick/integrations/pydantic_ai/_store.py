@@ -150,6 +150,9 @@ class TallystickConversationStore(Connected, ConversationStore):
         This needs Pydantic AI 2.82. To keep other messages than the agent's, call `save` in the block, which then
         leaves out the runs before that call. An error after the agent's end saves nothing.
 
+        Pass the agent `conversation=`. If the block's agents have all run in other conversations, as they do with an
+        empty `message_history`, its end raises `Invalid` with the reason `NOT_RECORDED`.
+
         If a workflow's turn is cancelled, times out or exceeds its usage limits after a tool call, it is saved as far
         as it got, in `scope`. The same holds if its model fails with an error that `tallystick.is_transient` accepts.
         A complete answer that has used up a budget is saved too, unless a hook or validator could change it.

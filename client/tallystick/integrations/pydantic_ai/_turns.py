@@ -43,6 +43,7 @@ class OpenTurn:
         caller, outer: the scope of the block's code, and the block around it.
         finished: the agents' runs that have ended since the code last saved the conversation.
         saved: the replies that the code has saved, or None if it has saved nothing.
+        has_other_run: the block's code has run an agent whose conversation no block saves.
         place: None outside a workflow and its tools.
         read_missed_calls: returns the tool calls of the turns that were saved since this one loaded its history.
         complete: sets the attributes below once the agent has stopped.
@@ -69,6 +70,7 @@ class OpenTurn:
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     finished: list[AgentRunResult[Any]] = field(default_factory=list)
     saved: set[str] | None = None
+    has_other_run: bool = False
 
     def note_save(self, conversation: Conversation) -> None:
         """Take a save by the code of the block, which has thereby chosen what to keep of the runs so far."""
@@ -84,16 +86,28 @@ class OpenTurn:
         """Store that the block has, or no longer has, a run whose result a replay won't get."""
         if self.place:
             notes, key = self.place.scope.run.replay.notes, digest_of(["skipped agent", self.place.id])
-            if not is_saved or notes.get(BEGUN, key):
+            if not is_saved or self.caller is not CURRENT.get() or notes.get(BEGUN, key):
                 notes.replace(BEGUN, key, {"is_saved": is_saved})
 
-    async def check_skipped(self) -> None:
-        """Refuse to end the block without such a run."""
+    async def check_end(self) -> None:
+        """Refuse to end the block without such a run, or with only the runs of other conversations."""
+        note = None
         if self.place:
             note = self.place.scope.run.replay.notes.get(BEGUN, digest_of(["skipped agent", self.place.id]))
-            if note and not note.value["is_saved"]:
-                message = "store.turn can't save an agent that has run in a step. Move the whole block into that step"
-                await refuse(self.place.scope, Invalid(message, reason=Reason.NOT_RECORDED))
+        if note and not note.value["is_saved"]:
+            message = "store.turn can't save an agent that has run in a step. Move the whole block into that step"
+        elif self.has_other_run and self.saved is None and not (note or self.finished or self.loop):
+            message = (
+                "store.turn has nothing to save, since no agent in its block has got its conversation. Pass "
+                "conversation= instead of message_history=, and run an agent that only checks the prompt before "
+                "the block"
+            )
+        else:
+            return
+        error = Invalid(message, reason=Reason.NOT_RECORDED)
+        if self.caller:
+            await refuse(self.caller, error)
+        raise error
 
     def unsaved_results(self) -> list[AgentRunResult[Any]]:
         """Return what the block has to save at its end."""
@@ -159,6 +173,8 @@ def note_result(result: AgentRunResult[Any], conversation_id: str | None) -> Non
     turn, replies = OPEN_TURN.get(), replies_in(result.all_messages()).keys()
     while turn and turn.conversation_id != conversation_id:
         turn = turn.outer
+    if turn is None and (inner := OPEN_TURN.get()) and inner.caller is CURRENT.get():
+        inner.has_other_run = True
     if turn is None or replies <= (turn.saved or set()):
         return
     if turn.caller is not CURRENT.get():
@@ -186,13 +202,17 @@ async def open_turn(
         return made.messages[made.new_message_index :] if made and made.conversation_id == conversation_id else []
 
     async def save_finished() -> None:
-        await opened.check_skipped()
+        # An agent without the adapter reports no result. In a workflow, a replay wouldn't get the same one.
+        made = None if place or opened.failure else captured.conversation
+        last = made.messages[made.new_message_index :][-1:] if made else []
+        has_answer = any(each.kind == "response" and each.state == "complete" for each in last)
+        if not (has_answer and new_messages()):
+            opened.has_other_run |= has_answer
+            await opened.check_end()
         for result in opened.unsaved_results():
             await store.save(result, scope=scope)
-        # An agent without the adapter reports no result. In a workflow, a replay wouldn't get the same one.
-        has_answer = any(each.kind == "response" and each.state == "complete" for each in new_messages()[-1:])
-        if opened.saved is None and place is None and has_answer and not opened.failure and captured.conversation:
-            await store.save(captured.conversation, scope=scope)
+        if made and has_answer and new_messages() and opened.saved is None:
+            await store.save(made, scope=scope)
 
     async def save_so_far() -> None:
         if caller and (messages := await opened.to_save(caller)) and captured.conversation:
