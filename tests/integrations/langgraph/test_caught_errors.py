@@ -36,7 +36,7 @@ def graph_of(node, checkpointer=None, **options):
 
 def run(node, options=None, **events):
     async def body(agent):
-        await run_graph(agent, graph_of(node, **options or {}), HI)
+        await run_graph(agent, graph_of(node, **options or {}), HI, model_calls={"attempts": 5})
 
     execute(body, **events)
 

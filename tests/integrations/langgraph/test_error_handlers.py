@@ -24,10 +24,9 @@ from tests.integrations.langgraph.test_caught_errors import (
     run,
     run_killed,
     send_invoice,
-    warnings,
     with_key,
 )
-from tests.integrations.loop_checks import execute, refused
+from tests.integrations.loop_checks import PROGRAM, execute, refused
 
 pytestmark = pytest.mark.slow
 from_1_3 = pytest.mark.skipif(not is_at_least("langgraph", "1.3"), reason="LangGraph 1.2 doesn't continue handlers")
@@ -68,14 +67,14 @@ def test_an_error_handler_gets_the_same_error_after_a_question(node, is_nested, 
         await run_graph(agent, graph_of(graph) if is_nested else graph, HI)
 
     execute(body, answers=[True])
-    assert (made, warnings()) == (["declined", "invoice"], [])
+    assert (made, [*PROGRAM["warnings"]]) == (["declined", "invoice"], [])
 
 
 @from_1_3
 @pytest.mark.parametrize("node", HANDLED)
 def test_a_crash_in_an_error_handler_does_not_repeat_its_node(node):
     run_killed(with_handler(send_invoice, HANDLED[node]()))
-    assert (made, warnings()) == (["declined", "invoice", "invoice"], [])
+    assert (made, [*PROGRAM["warnings"]]) == (["declined", "invoice", "invoice"], [])
 
 
 @from_1_3
@@ -98,7 +97,7 @@ def test_a_finished_error_handler_is_not_repeated_beside_a_question(node, is_nes
         return [each.content for each in state["messages"]]
 
     assert execute(body, answers=[True]) == ["hi", "Sorry."][: 1 + has_output]
-    assert (made, warnings()) == (["declined", "apology"], [])
+    assert (made, [*PROGRAM["warnings"]]) == (["declined", "apology"], [])
 
 
 def test_a_run_warns_of_an_error_handler_on_a_version_that_may_lose_it():
@@ -108,7 +107,7 @@ def test_a_run_warns_of_an_error_handler_on_a_version_that_may_lose_it():
     is_old = not is_at_least("langgraph", "1.3")
     run(charge, {"error_handler": handler}, retries=int(is_old))  # That version raises the handled error at its end.
     assert made == ["declined", "invoice"]
-    assert any("upgrade LangGraph" in each for each in warnings()) == is_old
+    assert any("upgrade LangGraph" in each for each in PROGRAM["warnings"]) == is_old
 
 
 @from_1_3
@@ -134,12 +133,12 @@ def test_the_next_attempt_repeats_a_node_whose_handler_has_passed_on_its_error(e
     graph = builder.add_node("ship", doing("ship")).add_edge("node", "ship").compile()
 
     async def body(agent):
-        state = await run_graph(agent, graph_of(graph) if is_nested else graph, HI)
+        state = await run_graph(agent, graph_of(graph) if is_nested else graph, HI, model_calls={"attempts": 5})
         return state["messages"][-1].content
 
     assert execute(body, retries=int(error is ValueError or how == "sleeps first")) == "Paid."
     assert made == ["declined", *["invoice"] * (how == "works first"), "card", "ship"]
-    assert ["has done work" in each for each in warnings()] == [True] * (how == "works first")
+    assert ["has done work" in each for each in PROGRAM["warnings"]] == [True] * (how == "works first")
 
 
 async def with_own_key(_state):
@@ -214,4 +213,4 @@ def test_a_handled_error_gives_no_warning_for_a_parallel_task_or_a_later_turn():
             await run_graph(agent, graph, HI, {"configurable": {"thread_id": "ann"}})
 
     execute(body)
-    assert (sorted(made), warnings()) == (["apology", "card", "card", "card", "declined"], [])
+    assert (sorted(made), [*PROGRAM["warnings"]]) == (["apology", "card", "card", "card", "declined"], [])

@@ -37,7 +37,7 @@ def failing_once(error, around, **options):
 
     builder = StateGraph(State).add_node("fetch", node("fetch", 1, ConnectionError()))
     builder.add_node("mail", node("mail", 2, error), **options)
-    deploy(around(builder.add_edge(START, "fetch").add_edge(START, "mail").compile()))
+    deploy(around(builder.add_edge(START, "fetch").add_edge(START, "mail").compile()), model_calls={"attempts": 5})
     return attempts
 
 

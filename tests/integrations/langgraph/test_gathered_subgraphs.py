@@ -49,7 +49,7 @@ def deploy_gathered(caller, first, second, delay_s=0):
         """Run two subgraphs."""
         return await asyncio.gather(invoke([first], 0), invoke(second, delay_s))
 
-    deploy(sequence(both if caller == "node" else lambda: tool(both).ainvoke({})))
+    deploy(sequence(both if caller == "node" else lambda: tool(both).ainvoke({})), model_calls={"attempts": 5})
 
 
 @pytest.mark.long(keep=1)

@@ -51,7 +51,7 @@ def test_a_node_finishes_once_if_the_node_beside_it_fails():
         if calls.count("look up") == 1:
             raise ConnectionError("down")
 
-    execute(lambda agent: run_graph(agent, nested(mail, look_up), {"messages": []}))
+    execute(lambda agent: run_graph(agent, nested(mail, look_up), {"messages": []}, model_calls={"attempts": 5}))
     assert calls == ["mail", "look up", "look up"]
 
 

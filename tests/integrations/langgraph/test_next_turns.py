@@ -219,7 +219,9 @@ def test_that_subgraph_gets_its_input_when_the_outer_graph_continues(way, is_nod
         return {"cart": (await inner.ainvoke({"messages": [("user", said(state))]}))["cart"]}
 
     async def body(agent):
-        turn = partial(run_graph, agent, outer, config={"configurable": {"thread_id": "ann"}})
+        turn = partial(
+            run_graph, agent, outer, config={"configurable": {"thread_id": "ann"}}, model_calls={"attempts": 5}
+        )
         return [(await turn({"messages": [("user", each)]}))["cart"] for each in ("one", "two", "3")]
 
     ran.clear()
@@ -249,7 +251,9 @@ def test_it_gets_each_input_of_one_turn_once(fails_first):
     outer = outer.add_conditional_edges("delegate", lambda state: END if len(state["messages"]) > 2 else "delegate")
 
     async def body(agent):
-        return (await run_graph(agent, outer.compile(), {"messages": [("user", "go")]}))["cart"]
+        return (await run_graph(agent, outer.compile(), {"messages": [("user", "go")]}, model_calls={"attempts": 5}))[
+            "cart"
+        ]
 
     assert execute(body) == ["1", "2"]
 

@@ -7,6 +7,7 @@ import pytest
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import ToolException, tool
+from langgraph.errors import NodeError
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
@@ -35,10 +36,13 @@ def graph_of(node):
         (PermissionError, None, "refused"),
         (PermissionError, {"attempts": 3}, "refused"),
         (PermissionError, {"retry_on": PermissionError}, "passed"),
-        (ConnectionError, None, "passed"),
+        (TimeoutError, None, "refused"),
+        (ConnectionError, {"timeout_s": 5}, "refused"),
+        (ConnectionError, {"attempts": 3}, "passed"),
+        (ConnectionError, {"backoff": 1}, "passed"),
     ],
 )
-def test_only_retry_on_lets_another_attempt_overrule_a_refusal(error, options, outcome):
+def test_the_error_of_a_node_is_retried_only_if_the_options_ask_for_it(error, options, outcome):
     errors = [error()]
 
     async def guard(_state):
@@ -48,11 +52,41 @@ def test_only_retry_on_lets_another_attempt_overrule_a_refusal(error, options, o
     async def body(agent):
         try:
             await run_graph(agent, graph_of(guard), HI, model_calls=options)
-        except PermissionError:
+        except error:
             return "refused"
         return "passed"
 
     assert execute(body) == outcome
+
+
+@pytest.mark.parametrize("way", ["raised", "wrapped", "passed on by a handler"])
+def test_the_transient_error_of_a_model_is_retried_without_options(way):
+    errors = [ConnectionError()]
+
+    class Model(FakeListChatModel):
+        async def _astream(self, *args, **kwargs):
+            if errors:
+                raise errors.pop()
+            async for each in super()._astream(*args, **kwargs):
+                yield each
+
+    async def node(state):
+        try:
+            return {"messages": [await Model(responses=["ok"]).ainvoke(state["messages"])]}
+        except ConnectionError as error:
+            if way == "wrapped":
+                raise RuntimeError from error
+            raise
+
+    async def handler(_state, error: NodeError):
+        raise error.error
+
+    async def body(agent):
+        options = {"error_handler": handler} if way == "passed on by a handler" else {}
+        graph = StateGraph(MessagesState).add_node(node, **options).add_edge(START, "node").compile()
+        return (await run_graph(agent, graph, HI))["messages"][-1].content
+
+    assert (execute(body), errors) == ("ok", [])
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
@@ -168,7 +202,7 @@ def test_a_verdict_on_an_earlier_reply_is_not_used():
     @tallystick.workflow(name="judged")
     async def judged(agent):
         with suppress(tallystick.Invalid):
-            return bool(await run_graph(agent, graph_of(checked), HI))
+            return bool(await run_graph(agent, graph_of(checked), HI, model_calls={"attempts": 5}))
 
     async def scenario(_cluster, client):
         async with client.worker(judged):

@@ -50,7 +50,7 @@ def run_attempts(first, second):
             raise ConnectionError
 
     async def body(agent):
-        await run_graph(agent, graph_of(node), HI, **ATTEMPTS)
+        await run_graph(agent, graph_of(node), HI, model_calls={"attempts": 5}, **ATTEMPTS)
 
     return body
 

@@ -258,7 +258,7 @@ def test_equal_payments_in_two_tasks_both_happen_once(place):
     async def functional(_input):
         return {"log": [await one(at) for at in range(3)]}
 
-    deploy({"graph": inner, "entrypoint": functional}.get(place, sequence(nested)))
+    deploy({"graph": inner, "entrypoint": functional}.get(place, sequence(nested)), model_calls={"attempts": 5})
     ended = outcome(job)
 
     assert "[1, None, 2]" in str(ended.result)
@@ -273,7 +273,7 @@ def test_an_answer_never_counts_for_the_next_interrupt(is_nested):
         return [first, interrupt("Pay?")]
 
     inner = sequence(twice)
-    deploy(sequence(lambda: inner.ainvoke({"log": []})) if is_nested else inner)
+    deploy(sequence(lambda: inner.ainvoke({"log": []})) if is_nested else inner, model_calls={"attempts": 2})
 
     assert "[True, False]" in str(outcome(job, answers=[typed("yes"), typed("no")]).result)
 

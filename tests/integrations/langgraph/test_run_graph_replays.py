@@ -57,7 +57,7 @@ def test_the_next_attempt_at_a_node_does_not_repeat_an_effect_of_once(skips):
             raise ConnectionError
 
     with held("missing_call") if skips else nullcontext():
-        execute(lambda agent: run_graph(agent, sequence(mails), {"log": []}))
+        execute(lambda agent: run_graph(agent, sequence(mails), {"log": []}, model_calls={"attempts": 5}))
     assert world.begun["mail"] == 1
 
 
@@ -344,7 +344,7 @@ def test_an_answer_is_checked_again_in_a_retry():
             raise ConnectionError
         return [price, agreed]
 
-    deploy(sequence(offer))
+    deploy(sequence(offer), model_calls={"attempts": 5})
     assert outcome(job, answers=[yes_to(0), yes_to(1)]).result == [[1, True]]
 
 

@@ -104,7 +104,7 @@ def test_a_guardrail_reaches_the_text_of_an_earlier_execution(guardrail, text, i
 
 
 def test_a_reply_comes_back_if_a_retry_accepts_it():
-    errors = [ConnectionError()] * 5
+    errors = [ConnectionError()]
 
     @hooks.after_model
     def check(_state, _runtime):

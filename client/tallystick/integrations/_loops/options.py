@@ -74,6 +74,9 @@ class LoopOptions:
 
     def __init__(self, model_calls: StepOptions | None, tool_calls: StepOptions | None, price: Price | None) -> None:
         self.model: Final = _policy("model_calls", model_calls or {}, _ModelRetries())
+        is_asked = (model_calls or {}).keys() & {"attempts", "retry_on", "backoff"}
+        self.task: Final = self.model if is_asked else replace(self.model, attempts=1)
+        """For the errors of a graph's own code, which may have had an effect."""
         for_tools = RetryPolicy() if (tool_calls or {}).keys() & {"retry_on", "backoff"} else ONE_ATTEMPT
         self.tool: Final = _policy("tool_calls", tool_calls or {}, for_tools)
         rates = price if isinstance(price, Mapping) else {}

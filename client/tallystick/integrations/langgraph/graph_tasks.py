@@ -628,7 +628,7 @@ class GraphTasks(BaseCallbackHandler):
         digest = call_digest(label, self._turn if outer is self._root.scope else outer.inside, stable_json(place))
         scope = self._scope(tasks, call_name(self._run.name, label, digest, 1))
         scope.may_suspend &= is_watched
-        part = self._parts[ns] = Part(label, ns, scope.inside, scope, outer, self._options.model)
+        part = self._parts[ns] = Part(label, ns, scope.inside, scope, outer, self._options.task)
         part.graph_step = metadata["langgraph_step"]
         return part
 
@@ -763,6 +763,8 @@ class GraphTasks(BaseCallbackHandler):
         if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
+                if part.retry is self._options.task and self._is_of_model(error):
+                    part.retry = self._options.model
                 self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
         has_own_failure = has_failed and isinstance(error, Exception)
         if part.is_handler:
@@ -808,6 +810,11 @@ class GraphTasks(BaseCallbackHandler):
                 self._execution.control.output.end_text(scope)
 
         self._on_loop(end)
+
+    def _is_of_model(self, error: BaseException | None) -> bool:
+        """Return whether a model call has raised an error, or the one that it was raised from."""
+        causes = (error, error.__cause__) if error else ()
+        return any(self.failed[id(each)][1].label == "model" for each in causes if id(each) in self.failed)
 
     def _withdraw_text(self, part: Part, *, with_replies: bool) -> None:
         """Withdraw the text of a failed part, and that of the model calls that its next attempt would repeat."""
