@@ -269,6 +269,7 @@ class DurableCopies:
                     last, used.is_accepted = event, True
                     if so_far := getattr(getattr(event, "response", None), "usage", None):
                         used.input_tokens, used.output_tokens = so_far.input_tokens or 0, so_far.output_tokens or 0
+                        used.cache = _cache(so_far)
                     if event.type == "response.output_text.delta":
                         self.loop.emit(event.delta)
                     elif event.type == "response.output_item.done":
@@ -322,7 +323,7 @@ class DurableCopies:
                 if any(each in error.message for each in _AT_TOKEN_LIMIT):
                     mark_futile(error)
                 raise
-            self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens)
+            self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens, cache=_cache(reply.usage))
             output = [each.to_dict(mode="json", warnings=False) for each in reply.output]
             self._keep_if_final(output)  # If it has used up a budget, the cancel comes before the SDK gets it.
             more = {name: value for name in _REPLY_FIELDS if (value := getattr(reply, name, None)) is not None}
@@ -658,6 +659,12 @@ def _copy[T](original: T, **attributes: object) -> T:
     made = copy.copy(original)
     vars(made).update(attributes, **{_ORIGINAL: original})
     return made
+
+
+def _cache(usage: object) -> tuple[int, int]:
+    """Return the tokens that were read from the provider's cache, and those written to it. A server may omit them."""
+    details = getattr(usage, "input_tokens_details", None)
+    return getattr(details, "cached_tokens", 0) or 0, getattr(details, "cache_write_tokens", 0) or 0
 
 
 def _transient_cause(last: Any) -> ConnectionError | None:

@@ -78,8 +78,9 @@ async def run_agent(
         key: Identifies the turn, so that a deploy may reword its prompt. Calls in several tasks each need one.
         model_calls: The options of `tallystick.step` for the retries, the timeout and the limit of a model call.
         tool_calls: The same for a tool call, which gets one attempt by default.
-        price: The dollars for a million `input_tokens` and `output_tokens`, as a dict. You can also pass a function
-            that gets the model's name and those two counts, and returns the dollars for that call.
+        price: "listed" for the prices in the package `genai-prices`, or a dict with the dollars for a million
+            `input_tokens` and `output_tokens`, and optionally `cached_input_tokens` and `cache_write_tokens`. Or pass a
+            function that returns the dollars for a call from the model's name and the first two counts.
         options: Those of `Runner.run`.
 
     Raises:
