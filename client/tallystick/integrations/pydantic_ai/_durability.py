@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+from collections import Counter
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
 from typing import Any, Final, cast
@@ -22,6 +23,7 @@ from pydantic_ai import (
     ApprovalRequired,
     DeferredToolRequests,
     DeferredToolResults,
+    MCPServerTool,
     RunContext,
     UsageLimitExceeded,
 )
@@ -93,6 +95,7 @@ from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
+from tallystick.runs.refusals import refuse
 from tallystick.runs.retries.failed_calls import forget_behind_result
 from tallystick.runs.retry import mark_futile
 from tallystick.runs.scope import Scope
@@ -127,6 +130,11 @@ class _AgentRun:
     is_prompt_checked: bool = False
     has_time_limit: bool = False
     """Pydantic AI times the run or its current request, with a clock that a suspension would reset."""
+    is_suspended: bool = False
+    is_polling: bool = False
+    """Pydantic AI has waited since the last reply, which was suspended. So the next request only polls a job."""
+    replies: Counter[int] = field(default_factory=Counter)
+    """For each step of the agent, how many requests have got a reply. A hook or a paused reply can lead to several."""
     asks_twice: str = ""
     """The name of a tool that has raised `ApprovalRequired` although it had an approval."""
     final_reply: ModelResponse | None = None
@@ -279,8 +287,10 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         return durable.conversation_id_from_run_id(f"{name} {scope.counts.next(name)}")
 
     async def durable_sleep(self, seconds: float) -> None:
-        """Wait for the next poll of a batch or a background reply. A long wait gives up the worker."""
+        """Wait for the next poll of a provider's job, or for another attempt. A long wait gives up the worker."""
         scope, running = cast("Scope", CURRENT.get()), _RUNNING.get()
+        if running:
+            running.is_polling = running.is_suspended
         # The history of an earlier release has polls without the waits between them.
         execution = None if scope.run.replay.stored.has_old_calls else execution_of(scope)
         if execution and running and not running.has_time_limit:
@@ -514,9 +524,14 @@ class _Step:
 
         spent, was_begun = None, is_tool and loop.has_begun(label, place)
         sent = params.messages if isinstance(kind, durable.ModelRequestId) else ()
+        if acts_at := await _hosted_place(loop, label, params) if sent else None:
+            retry = replace(retry, attempts=1)  # The provider's SDK has its own attempts.
+            params = replace(params, model_settings={**(params.model_settings or {}), "max_retries": 0})
 
         async def attempt() -> object:
             nonlocal spent
+            if acts_at:
+                await loop.note_request(label, acts_at)
             is_late = is_tool and (spent is not None or was_begun or ctx.tool_call_approved)
             if is_late and isinstance(params, durable.DynamicToolsetCallToolParams) and params.tool_def and loop.scope:
                 check_unknown_defaults(loop.scope, params.name, chosen, params.tool_def.parameters_json_schema)
@@ -590,7 +605,8 @@ class _Step:
             loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
             if running := _RUNNING.get():
                 running.has_tool_calls, running.tool_places, running.outcomes = bool(reply.tool_calls), {}, {}
-                running.unhooked = {}
+                running.unhooked, running.is_suspended = {}, reply.state == "suspended"
+                running.replies[ctx.run_step] += isinstance(kind, durable.ModelRequestId)
                 if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
                     running.text.add(reply.text or "")
         tally(ctx.usage, added)
@@ -599,6 +615,23 @@ class _Step:
         if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
             await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result
+
+
+async def _hosted_place(loop: Loop, label: str, params: Any) -> JSON:
+    """Return the place of a request for which the provider may call a hosted MCP tool, and None for other requests."""
+    ctx, running = params.run_context, _RUNNING.get()
+    is_poll = running and running.is_polling
+    if running:
+        running.is_suspended = running.is_polling = False
+    if is_poll or not any(isinstance(each, MCPServerTool) for each in params.model_request_parameters.native_tools):
+        return None
+    if isinstance(_unwrapped(ctx.model), FallbackModel) and not loop.replays_outcome(label, ctx.run_step):
+        remedy = "Its next model could call that server's tools again, so use the capability ModelFallback"
+        await refuse(
+            cast("Scope", CURRENT.get()), unsupported(loop.name, "an MCPServerTool in a FallbackModel", remedy)
+        )
+    replies = running.replies[ctx.run_step] if running else 0
+    return [ctx.run_step, replies] if replies else cast("int", ctx.run_step)
 
 
 @contextmanager
@@ -803,10 +836,12 @@ def _place(ctx: RunContext[Any], call_id: str | None) -> JSON:
     return [ctx.run_step, next((at for at, call in enumerate(calls) if call.tool_call_id == call_id), call_id)]
 
 
+def _unwrapped(model: object) -> object:
+    return _unwrapped(model.wrapped) if isinstance(model, WrapperModel) else model
+
+
 def _can_stream(model: object) -> bool:
-    if isinstance(model, WrapperModel):
-        return _can_stream(model.wrapped)
-    if isinstance(model, FallbackModel):  # It can't fall back once a stream has begun.
+    if isinstance(model := _unwrapped(model), FallbackModel):  # It can't fall back once a stream has begun.
         return False
     if isinstance(model, FunctionModel):
         return model.stream_function is not None

@@ -52,7 +52,7 @@ def is_pending(reply: ModelResponse, sent: Sequence[ModelMessage]) -> bool:
     if reply.state != "suspended":
         return False
     polled = (each.provider_response_id for each in sent[-1:] if isinstance(each, ModelResponse))
-    return not reply.usage.total_tokens or reply.provider_response_id in filter(None, polled)
+    return not reply.usage.total_tokens or reply.provider_response_id in {*polled} - {None}
 
 
 def count_reply(reply: ModelResponse, sent: Sequence[ModelMessage], options: LoopOptions) -> None:
