@@ -83,7 +83,7 @@ class PauseGate:
     @property
     def is_paused(self) -> bool:
         """Whether nothing runs, and nothing will until the gate is opened."""
-        return not (self.is_open or self._steps or self._writes)
+        return not (self.is_open or self._steps > 0 or self._writes)
 
     def open(self) -> None:
         self._open.set()
@@ -115,8 +115,16 @@ class PauseGate:
         finally:
             self._writes -= 1
 
+    async def rest(self) -> None:
+        """Let a long step wait here while the gate is closed. It doesn't count as running meanwhile."""
+        self._steps -= 1
+        try:
+            await self._wait(may_join=False)
+        finally:
+            self._steps += 1
+
     async def _wait(self, *, may_join: bool) -> None:
-        while not (self.is_open or (may_join and self._steps)):
+        while not (self.is_open or (may_join and self._steps > 0)):
             await self._open.wait()
 
 

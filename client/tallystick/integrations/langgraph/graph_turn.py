@@ -704,6 +704,9 @@ class _Turn:
                 self._raised[each.id] = (place, each)
         if not over.done():
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._flush(), run.loop))
+        # The next nodes wait for this checkpoint. A step around the graph would keep a pause from being granted.
+        if not (task or place.ns or self._scope.inside or (gate := self._execution.gate).is_open):
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(gate.rest(), run.loop))
         return not over.done()
 
     def _check_output(self, ns: str, writes: list[tuple[str, Any]]) -> None:
