@@ -17,7 +17,8 @@ from tallystick.json_text import from_text, to_text
 from tallystick.testing import LocalCluster
 from tallystick_node.console import limits
 from tallystick_node.console.actions.agent_dialog import Fork, Settlement, failure
-from tallystick_node.console.actions.answer_dialog import Answer, Kind, form_for
+from tallystick_node.console.actions.answer_dialog import Answer
+from tallystick_node.console.actions.answer_form import Kind, form_for
 from tallystick_node.console.actions.pauses import PERSON, Pauses
 from tallystick_node.console.actions.refusal import NotSent
 from tallystick_node.console.actions.state_dialog import Change, Plan, part_text, plan_edit, plan_rollback, with_part
@@ -77,6 +78,8 @@ async def lose_answer(cluster, owner, method, send):
         ({"enum": list(range(limits.CHOICES + 1))}, Kind.JSON, ()),
         ({"type": "string"}, Kind.TEXT, ()),
         ({"type": ["string", "null"], "required": 3}, Kind.JSON, ()),
+        ({"properties": {"day": {}}, "required": ["day"]}, Kind.FIELDS, ()),
+        ({"properties": {"day": {}}, "required": ["other"]}, Kind.JSON, ()),
         (True, Kind.JSON, ()),
     ],
 )

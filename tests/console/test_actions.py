@@ -116,12 +116,13 @@ def test_each_kind_of_question_is_answered_in_its_form(tab, client):
     finish(dialog, "Send answer")
 
     dialog = question("How should I reply?")
-    for typed, error in (("{", "not JSON"), ('{"tone": "rude"}', "at /tone")):
+    dialog.get_by_role("radio", name="formal").click()
+    for typed, error in (("{", "not JSON"), ("31", "at /discount_percent")):
         dialog.get_by_role("textbox").fill(typed)
         button(dialog, "Send answer").click()
         expect(dialog.get_by_role("alert")).to_contain_text(error)
     tab.screenshots("answer-json")
-    dialog.get_by_role("textbox").fill('{"tone": "formal"}')
+    dialog.get_by_role("textbox").fill("")
     finish(dialog, "Send answer")
     run.join(DEADLINE_S)
     assert answers == [False, 2**63 + 1, "42", {"tone": "formal"}]

@@ -82,6 +82,7 @@ def test_output_appears_as_it_is_written_and_a_run_gets_a_message_is_retried_and
     expect(status_of(page)).to_have_text("queued")
     with client.worker(echo):
         expect(run.get_by_role("log")).to_have_text(HOSTILE_SHOWN)
+        expect(run.locator(".ts-top .ts-tag")).to_have_text("waiting")  # Each new status draws the buttons again.
         dialog = begin(page, "Send a message")
         dialog.get_by_role("textbox").fill("Hello")
         finish(dialog, "Send")
@@ -176,6 +177,6 @@ def test_a_run_shows_its_warning_and_a_person_decides_about_its_hold(tab, client
         page.get_by_role("button", name="Answer reworded").click()
         until_sync(lambda: handle.info().divergence)
         expect(page.get_by_role("dialog")).to_contain_text(handle.info().divergence.remedy)
-        page.get_by_role("radio", name="keep", exact=True).click()
-        button(page, "Send answer").click()
+        page.get_by_role("radio", name="Keep").click()
+        button(page, "Decide").click()
         assert handle.result(timeout_s=60) == ["first", 1]

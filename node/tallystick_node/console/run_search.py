@@ -14,9 +14,9 @@ from tallystick import Client, RunInfo, RunStatus
 from tallystick.v1 import workflow_pb2
 from tallystick_node.console import limits
 from tallystick_node.console.rights import narrowed
+from tallystick_node.console.times import parse_age, parse_moment
 from tallystick_node.console.workflows import Listing, error_text, info_of, prefix_and_agent, store_of
 
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _WORD: Final = re.compile(
     r"((?:code|status|status_code|error|HTTP)\W{1,3}[45]\d\d\b|^ [45]\d\d\b)|(?:[\w-]|(?<=\d)[.,](?=\d))+", re.I
 )
@@ -88,12 +88,10 @@ class RunSearch:
 
 def parse_time(text: str) -> datetime | timedelta | None:
     """Parse an age such as `1h`, or a time in the zone of this machine. Raises `ValueError` for any other text."""
-    if age := re.fullmatch(r"([0-9]{1,6}) ?([smhdw])( ago)?", text):
-        return timedelta(**{_UNITS[age[2]]: int(age[1])})
-    try:
-        return datetime.fromisoformat(text).astimezone() if text else None
-    except ValueError, OverflowError:
-        raise ValueError(f'"{text}" is not a time. Write an age such as 1h, or 2026-01-31 14:00.') from None
+    parsed = parse_moment(text) or parse_age(text)
+    if text and parsed is None:
+        raise ValueError(f'"{text}" is not a time. Write an age such as 1h30m, or 14:00, or 2026-01-31 14:00.')
+    return parsed
 
 
 def kind_of(error: str) -> str:

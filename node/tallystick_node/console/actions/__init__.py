@@ -94,8 +94,8 @@ def _pause_button(view: View, agent: Agent) -> None:
         return outcome
 
     async def show() -> None:
-        is_lost = PAUSES.is_lost(agent)
-        state.visible = PAUSES.is_kept(agent)
+        paused = PAUSES.paused_for(agent)
+        is_lost, state.visible = PAUSES.is_lost(paused), PAUSES.is_kept(paused)
         state.text = "The pause ran out: the agent may be running" if is_lost else "Paused by this console"
         button.text = "Resume" if state.visible and not is_lost else "Pause"
 

@@ -7,15 +7,21 @@ from typing import Final
 
 from nicegui import ui
 
-from tallystick import JSON, Agent, Consistency, StateDigest, Step, StepStatus, Undecided
+from tallystick import JSON, Agent, Consistency, NotFound, StateDigest, Step, StepStatus, Undecided
+from tallystick._model.thread_names import THREADS, prefix_of_thread
 from tallystick.history.export import why_not_plain
+from tallystick.integrations._conversations import conversation_of
 from tallystick.runs.step_values import SETTLED, StepError
-from tallystick_node.console import formats, paths
+from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.actions import downloads
 from tallystick_node.console.actions.dialog import PAUSES, ActionDialog, name_of
 from tallystick_node.console.actions.pauses import PERSON
 from tallystick_node.console.actions.refusal import NotSent, parse
+from tallystick_node.console.agent.runs import GRAPH_BEGINS
+from tallystick_node.console.clients import first_items
+from tallystick_node.console.rights import agent_patterns, read_caller
 from tallystick_node.console.widgets import muted, text
+from tallystick_node.console.workflows import IN_PROGRESS, list_runs
 
 _SETTLE_CAUSE: Final = "console:settle"
 
@@ -23,15 +29,44 @@ _SETTLE_CAUSE: Final = "console:settle"
 async def pause(agent: Agent, dialog: ActionDialog) -> str:
     """Pause an agent until a person resumes it."""
     dialog.title(f"Pause {name_of(agent)}?")
-    text("Its run finishes the present step, and begins no other. Writes of other programs wait or are refused.")
+    runner = await _runner_of(agent)
+    if runner is not agent:
+        text(f"This pauses {name_of(runner)}, which runs the graph of this thread.")
+    text("Its run finishes the present step or node, and begins no other. Other programs' writes wait or are refused.")
     text("The pause lasts until you choose Resume, or the console ends. Closing this tab does not end it.")
-    await dialog.ask({"Pause": lambda: dialog.pause(agent)})
-    PAUSES.keep(agent)
-    return f"Paused {name_of(agent)}."
+    await dialog.ask({"Pause": lambda: dialog.pause(runner)})
+    PAUSES.keep(runner, agent)
+    return f"Paused {name_of(runner)}."
+
+
+async def _runner_of(agent: Agent) -> Agent:
+    """Return the agent to pause. A framework writes its conversations without a lease, so a pause would fail it."""
+    client = agent.client
+    if (await agent.describe_lease(consistency=Consistency.LINEARIZABLE)).is_held:
+        return agent
+    if not agent.name.startswith(THREADS):
+        try:
+            now = await agent.read()
+        except NotFound:
+            return agent
+        if await conversation_of(client, agent, now.state, now.seq, 1) is None:
+            return agent
+    for pattern in agent_patterns(await read_caller(client), "read", agent.namespace):
+        for run in (await list_runs(client, pattern, limits.AGENT_RUNS, IN_PROGRESS)).runs:
+            begins = client.agent(run.agent).steps.list(prefix=f"{run.steps_prefix}{GRAPH_BEGINS}:", results=True)
+            for step in (await first_items(begins, limits.AGENT_ITEMS))[0]:
+                match step.result:
+                    case [str(thread_id), *_] if f"/{prefix_of_thread('', thread_id)}" in f"/{agent.name}":
+                        return client.agent(run.agent)
+    raise NotSent(
+        "This agent only stores the conversation of a framework, whose next write would fail during a pause. "
+        "Pause the agent that runs the workflow instead."
+    )
 
 
 async def resume(agent: Agent, dialog: ActionDialog) -> str:
     """End a person's pause."""
+    agent = PAUSES.paused_for(agent)
     dialog.title(f"Resume {name_of(agent)}?")
     text("Its run continues with the next step, and with the state as it is now.")
 

@@ -1,147 +1,156 @@
-"""Answer a question: the dialog, the form that fits the question, and the sending of the answer."""
+"""The dialogs that answer a question and decide about a hold, and the sending of an answer."""
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
-from nicegui import ui
+from nicegui import background_tasks, ui
 
-from tallystick import JSON, Client, Question, Reason, Refused, Undecided
-from tallystick._model.question_names import is_hold
-from tallystick.json_text import to_text
+from tallystick import JSON, Client, Denied, Divergence, Question, Reason, Refused, Undecided
+from tallystick._model.question_names import YES_AND_NO, is_hold
+from tallystick._util.shield import shield
+from tallystick.workflows.hold_question import HoldQuestion
 from tallystick_node.console import formats, limits
+from tallystick_node.console.actions.answer_form import Kind, draw_form, form_for
 from tallystick_node.console.actions.dialog import ActionDialog
-from tallystick_node.console.actions.refusal import NotSent, parse
+from tallystick_node.console.actions.refusal import NotSent
+from tallystick_node.console.clients import first_items
+from tallystick_node.console.standing import Standing, read_standings
 from tallystick_node.console.widgets import JsonValue, muted, text
 
 _CAUSE: Final = "console:answer"
 
-_EMPTY: Final[dict[str, JSON]] = {"string": "", "array": [], "object": {}}
+_KEEP: Final = "Keep: use the stored result, and make no new call."
+_DECISIONS: Final = {
+    "changed_arguments": {"keep": _KEEP, "repeat": "Repeat: make the new call too, which can repeat an effect."},
+    "retried_call": {"keep": _KEEP, "repeat": "Repeat: make the new call too, which can repeat an effect."},
+    "renamed_step": {"repeat": "Repeat: make the new call, which repeats an effect if the step was only renamed."},
+    "new_call": {"repeat": "Repeat: make the new call now."},
+    "missing_call": {"repeat": "Repeat: continue without the stored call."},
+    "new_error": {"repeat": "Repeat: continue without the stored call, and let the code raise its error."},
+}
+"""What each decision means, by the code of a divergence. The message of any other hold explains its own decisions."""
 
 
 async def answer(question: Question, dialog: ActionDialog) -> str:
     """Show the whole question, and a form that fits it."""
+    if is_hold(question.id):
+        return await _decide(question, dialog)
     dialog.title(f"Answer {question.agent}")
     with ui.element().classes("ts-quote"):
         if isinstance(question.value, str):
             text(question.value, max_chars=len(question.value))  # questions have a limit
         else:
             JsonValue(question.value)
-    form, sender = form_for(question.response_schema), Answer(dialog.view.client, question)
-    if is_hold(question.id):
-        text(
-            "With “keep”, the run uses the stored results although the arguments differ. With “repeat”, it makes the "
-            "new call, which can repeat an effect, or leaves out the stored call that the code no longer makes. An "
-            "answer with a name is about that stored call alone."
-        )
-        form = _Form(Kind.CHOICE, tuple(_choices(cast("dict[str, JSON]", question.response_schema))))
-    if form.kind is Kind.YES_NO:
-        choices = {"No": partial(sender.send, False), "Yes": partial(sender.send, True)}  # noqa: FBT003
-        muted("The agent continues with your answer. It cannot be taken back.")
-        await dialog.ask(choices)
-    else:
-        value = _draw_form(dialog, form, question.response_schema)
-        muted("The agent continues with your answer. It cannot be taken back.")
-        await dialog.ask({"Send answer": lambda: sender.send(value())})
+    schema, sender = question.response_schema, Answer(dialog.view.client, question)
+
+    async def check() -> Standing:
+        (standing,) = await read_standings(dialog.view, [question])
+        # A retry lets a failed run wait again, so its answer can still count.
+        if standing.status == "cancelling" or (standing.has_expired and standing.status != "failed"):
+            raise NotSent(f"{standing.words} An answer can't count any more.")
+        return standing
+
+    async def send(value: JSON) -> None:
+        if not sender.may_be_sent:
+            await check()
+        await sender.send(value)
+
+    standing, has_form = await check(), form_for(schema).kind is not Kind.YES_NO
+    choices = {"No": partial(send, False), "Yes": partial(send, True)}  # noqa: FBT003
+    if question.problem:
+        text(f"The last answer was dropped: {question.problem}").classes("ts-warn")
+    if has_form:
+        value = draw_form(dialog, schema)
+        choices = choices if isinstance(schema, dict) and YES_AND_NO in schema else {}
+    promise = "" if standing.status == "failed" else "The agent continues with your answer."
+    muted(" ".join(filter(None, (standing.words, promise, "An answer cannot be taken back."))))
+    await dialog.ask({**choices, "Send answer": lambda: send(value())} if has_form else choices)
     return f"Answered {question.agent}."
 
 
-def _draw_form(dialog: ActionDialog, form: _Form, schema: JSON) -> Callable[[], JSON]:
-    if isinstance(schema, dict) and isinstance(description := schema.get("description"), str):
-        text(description)
-    if form.kind is Kind.CHOICE:
-        return _draw_choices(dialog, form.choices)
-    if form.kind is Kind.TEXT:
-        words = dialog.field("Answer", rows=4)
-        return lambda: words.value or ""
-    typed = dialog.field("Answer as JSON", form.start, rows=6, mono=True)
-    muted("It must fit this schema:")
-    JsonValue(schema, open_levels=3)
-    return lambda: parse(typed.value or "")
+async def _decide(question: Question, dialog: ActionDialog) -> str:
+    """Show how the code differs from a held run's history, and send a decision for that run or all with its hold."""
+    dialog.title(f"Decide about the held run of {question.agent}")
+    client, found = dialog.view.client, _divergence(question)
+    _draw_divergence(found)
+    plain = [each for each in ("keep", "repeat") if each in _offered(question)]
+    named = [each for each in _offered(question) if each not in plain]
+    has_one_call = len({each.partition(" ")[2] for each in named}) == 1
+    offered = [*plain, *(each for each in named if not (has_one_call and each.partition(" ")[0] in plain))]
+    meanings = _DECISIONS.get(found.code, {})
+    labels = [meanings.get(each) or formats.line(each.replace(" ", " for the stored call ", 1)) for each in offered]
+    decision = dialog.options("Decision", labels)
+    try:
+        listed, has_more = await first_items(client.questions(holds=True), limits.AGENT_ITEMS)
+    except Denied:
+        listed, has_more = [], False
+    holds = [each for each in listed if is_hold(each.id) and each.key != question.key]
+    others = [each for each in holds if _divergence(each).fingerprint == found.fingerprint]
+    everyone = f"For {'these' if has_more else 'all'} {len(others) + 1:,} runs that have the same hold."
+    for_all = dialog.options("Runs", ["For this run.", everyone], 0).classes("q-pt-sm") if others else None
+    left, skipped = [Answer(client, each) for each in (*others, question)], list[str]()
+
+    async def write_all(choice: str) -> None:
+        while left:
+            try:
+                await left[-1].send(choice)
+            except Refused as error:
+                skipped.append(f"{left[-1].question.agent} was skipped: {error.message.rstrip('.')}.")
+            left.pop()
+
+    async def write() -> int:
+        if decision.value is None:
+            raise NotSent("Choose a decision.")
+        choice = offered[int(decision.value)]
+        if for_all is None or not for_all.value:
+            await left[-1].send(choice)
+            return 1
+        if choice not in plain:
+            raise NotSent("A decision about one stored call fits only this run.")
+        # Leaving the page cancels the dialog, which must not stop the decisions halfway.
+        await shield(background_tasks.create(write_all(choice), handle_exceptions=False))
+        return len(others) + 1 - len(skipped)
+
+    outcome = f"Sent the decision for {formats.count(await dialog.ask({'Decide': write}), 'run')}."
+    if skipped:
+        dialog.notice.show(" ".join([outcome, *skipped]))
+        await dialog.ask({})
+    return outcome
 
 
-def _draw_choices(dialog: ActionDialog, choices: tuple[JSON, ...]) -> Callable[[], JSON]:
-    labels = [formats.line(each, limits.TEXT_CHARS) for each in choices if isinstance(each, str) and each.strip()]
-    if len(labels) < len(choices):  # as JSON, or "1" and 1 would look alike
-        labels = [formats.brief(each, limits.TEXT_CHARS) for each in choices]
-    options = dialog.options("Answer", labels)
-
-    def chosen() -> JSON:
-        if options.value is None:
-            raise NotSent("Choose an answer.")
-        return choices[int(options.value)]
-
-    return chosen
-
-
-class Kind(enum.Enum):
-    """The kinds of forms."""
-
-    YES_NO = enum.auto()
-    CHOICE = enum.auto()
-    TEXT = enum.auto()
-    JSON = enum.auto()
+def _draw_divergence(found: Divergence) -> None:
+    if found.code in _DECISIONS:
+        with ui.element().classes("ts-pair"):
+            for side, call, values in (
+                ("The run has called", found.stored_call, "stored value"),
+                ("The code now calls", found.new_call, "other value"),
+            ):
+                arguments = ", ".join(f"{name}=<{values}>" for name in found.arguments) or "…"
+                with ui.element().classes("ts-quote"):
+                    muted(side).classes("ts-small")
+                    text(f"{call}({arguments})" if call else "nothing more", mono=True)
+    text(found.message.removesuffix(found.remedy).strip())
+    if found.remedy:
+        text(found.remedy, mono=True).classes("ts-quote")
+        muted("If you deploy that line, the run needs no decision.")
 
 
-@dataclass(frozen=True, slots=True)
-class _Form:
-    """A form with its choices, or with the JSON text that it begins with."""
-
-    kind: Kind
-    choices: tuple[JSON, ...] = ()
-    start: str = ""
+def _divergence(hold: Question) -> Divergence:
+    return HoldQuestion(hold, "", "").divergence
 
 
-def form_for(schema: JSON) -> _Form:
-    """Return the form for a response schema. The answer is checked against the whole schema when it is sent."""
-    if schema is None:
-        return _Form(Kind.YES_NO)
-    if not isinstance(schema, dict):
-        return _Form(Kind.JSON)
-    choices = _choices(schema)
-    if 0 < len(choices) <= limits.CHOICES:
-        return _Form(Kind.CHOICE, tuple(choices))
-    if schema.get("type") == "boolean":
-        return _Form(Kind.YES_NO)
-    if schema.get("type") == "string":
-        return _Form(Kind.TEXT)
-    return _Form(Kind.JSON, start=_start(schema))
-
-
-def _choices(schema: dict[str, JSON]) -> list[JSON]:
-    if "const" in schema:
-        return [schema["const"]]
-    if isinstance(listed := schema.get("enum"), list):
-        return listed
-    options = schema.get("oneOf", schema.get("anyOf"))
-    if not isinstance(options, list):
-        return []
-    found = [_choices(each) if isinstance(each, dict) else [] for each in options]
-    return [choice for each in found for choice in each] if all(found) else []
-
-
-def _start(schema: dict[str, JSON]) -> str:
-    """Return an object with the required keys, without deciding anything for the person."""
-    required, properties = schema.get("required", []), schema.get("properties")
-    if not (isinstance(required, list) and isinstance(properties, dict)):
-        return ""
-    start: dict[str, JSON] = {}
-    for key in map(str, required):
-        member = properties.get(key)
-        start[key] = _EMPTY.get(str(member.get("type"))) if isinstance(member, dict) else None
-    return to_text(start)
+def _offered(hold: Question) -> list[str]:
+    return list(cast("dict[str, Any]", hold.response_schema)["enum"])
 
 
 class Answer:
     """The answer to a question as it was shown. The nodes accept one answer, however often it is sent."""
 
     def __init__(self, client: Client, question: Question) -> None:
-        self._client, self._question = client, question
-        self._may_be_sent = False
+        self._client, self.question = client, question
+        self.may_be_sent = False
 
     async def send(self, value: JSON) -> None:
         """Answer the question.
@@ -150,7 +159,7 @@ class Answer:
             NotSent: it is not open any more, or the agent now asks something else under its id.
             Invalid: the value does not fit.
         """
-        shown = self._question
+        shown = self.question
         found = [each async for each in self._client.questions(agent=shown.agent, holds=True) if each.id == shown.id]
         if not found:
             raise self._ended()
@@ -159,7 +168,7 @@ class Answer:
         try:
             await self._client.answer(shown, value, cause=_CAUSE)
         except Undecided:
-            self._may_be_sent = True
+            self.may_be_sent = True
             raise
         except Refused as error:
             if error.reason in (Reason.QUESTION_ANSWERED, Reason.QUESTION_NOT_FOUND):
@@ -167,6 +176,6 @@ class Answer:
             raise
 
     def _ended(self) -> NotSent:
-        if self._may_be_sent:
+        if self.may_be_sent:
             return NotSent("The question is not open any more, probably by your first attempt. Nothing more was sent.")
         return NotSent("The question was answered or withdrawn meanwhile. Your answer was not sent.")

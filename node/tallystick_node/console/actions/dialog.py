@@ -23,6 +23,11 @@ app.on_shutdown(PAUSES.close)
 _SINGLE_CLICK: Final = "(event) => { if (!(event.detail > 1)) emit() }"
 """The second click of a double click could hit a button that the first one has just brought up."""
 
+_ESCAPE: Final = "() => { if (window.event?.key === 'Escape') emit() }"
+"""Quasar shakes a dialog that it may not close, after Escape and after a click beside it."""
+
+_ENTER: Final = "(event) => { if (!(event.isComposing || event.repeat)) emit() }"
+
 _UNDECIDED: Final = "The nodes did not confirm this, so it may have happened. Send it again: it happens at most once."
 _ADVICE: Final = {
     Reason.LEASE_HELD: "Try again later.",
@@ -77,17 +82,25 @@ class ActionDialog:
         self._paused: list[Agent] = []
         self._inputs: list[ui.textarea | ui.input | ui.radio] = []
         self._task: asyncio.Task[object] | None = None
-        with ui.dialog().props("no-backdrop-dismiss") as self._dialog, ui.card() as self._card:
+        self._has_typed = False
+        self._enter: Callable[[], object] | None = None
+        with ui.dialog().props("no-backdrop-dismiss no-esc-dismiss") as self._dialog, ui.card() as self._card:
             self._card.classes("ts-dialog ts-action").props("tabindex=-1")
             self._heading = heading("").classes("ts-text")
             self.body = ui.element().classes("ts-stack ts-action-body")
             self.notice = Notice()
             self._status = muted("").props("role=status")
+            with ui.element().classes("ts-row ts-notice").props("role=alertdialog") as self._discard:
+                ui.label("Discard what you have typed?").classes("q-mr-auto")
+                ui.button("Keep editing", on_click=lambda: self._discard.set_visibility(False)).props("outline")
+                ui.button("Discard", on_click=self._leave)
+            self._discard.visible = False
             with ui.element().classes("ts-row justify-end"):
                 self._cancel = ui.button("Cancel", on_click=self._dialog.close).props("flat")
                 self._buttons = ui.element().classes("ts-row")
         self.set_status("Reading…", may_close=True)  # large states take seconds
         self._dialog.on_value_change(lambda event: None if event.value else self._stop())
+        self._dialog.on("shake", self._escape, js_handler=_ESCAPE)
         self._dialog.on("hide", lambda: self._delete(holder))  # only then has the focus returned
 
     async def run(self, action: Callable[[ActionDialog], Awaitable[str]]) -> None:
@@ -122,9 +135,13 @@ class ActionDialog:
         self._heading.text = self._dialog.props["aria-label"] = formats.line(question, 2 * limits.LINE_CHARS)
 
     def field(self, label: str, value: str = "", *, rows: int = 1, mono: bool = False) -> ui.input | ui.textarea:
-        """Draw a field for text."""
+        """Draw a field for text. If it has one row and is the only input, Enter chooses the only button."""
         made = ui.input(label, value=value) if rows == 1 else ui.textarea(label, value=value).props(f"rows={rows}")
-        made.props("outlined dense stack-label autofocus spellcheck=false autocapitalize=off")
+        made.props("outlined dense stack-label spellcheck=false autocapitalize=off")
+        made.props["autofocus"] = all(each.is_deleted or isinstance(each, ui.radio) for each in self._inputs)
+        made.on_value_change(self._note_typing)
+        if rows == 1:
+            made.on("keydown.enter", lambda: self._enter and self._enter(), js_handler=_ENTER)
         self._inputs.append(made.classes("ts-mono" if mono else ""))
         return made
 
@@ -194,11 +211,27 @@ class ActionDialog:
             buttons = [ui.button(label).props("" if label == labels[-1] else "outline") for label in labels]
         for button in buttons:
             button.on("click", partial(choose, button.text), js_handler=_SINGLE_CLICK)
+        is_simple = len(labels) == sum(not each.is_deleted for each in self._inputs) == 1
+        self._enter = partial(choose, labels[0]) if is_simple else None
         label = await clicked
+        self._discard.visible = False
         ui.run_javascript(f"getHtmlElement({self._card.id})?.focus()")  # a disabled button would lose it to the page
         for button in buttons:
             button.disable()
         return label
+
+    def _note_typing(self) -> None:
+        self._has_typed, self._discard.visible = True, False
+
+    def _escape(self) -> None:
+        if self._has_typed and self._cancel.enabled:
+            self._discard.visible = not self._discard.visible
+        else:
+            self._leave()
+
+    def _leave(self) -> None:
+        if self._cancel.enabled:
+            self._dialog.close()
 
     def _enable_inputs(self, *, enabled: bool) -> None:
         self._inputs = [each for each in self._inputs if not each.is_deleted]

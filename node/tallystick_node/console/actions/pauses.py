@@ -23,6 +23,7 @@ class _Held:
     def __init__(self, writer: Agent) -> None:
         self.writer = writer
         self.owners: set[Hashable] = set()
+        self.threads: set[_Key] = set()
         self.is_granted = False
         self.is_ending = False
         self.error: TallystickError | None = None
@@ -77,9 +78,15 @@ class Pauses:
             raise held.error or NotSent("The pause was ended meanwhile.")
         return held.writer
 
-    def keep(self, agent: Agent) -> None:
-        """Let the pause that was just acquired last until `release(agent, PERSON)`."""
-        self._held[_key(agent)].owners.add(PERSON)
+    def keep(self, agent: Agent, thread: Agent | None = None) -> None:
+        """Let the pause that was just acquired last until `release(agent, PERSON)`. It also stands for `thread`."""
+        held = self._held[_key(agent)]
+        held.owners.add(PERSON)
+        held.threads.add(_key(thread or agent))
+
+    def paused_for(self, agent: Agent) -> Agent:
+        """Return the agent that was paused in place of a thread, or else the agent itself."""
+        return next((held.writer for held in self._held.values() if _key(agent) in held.threads), agent)
 
     def release(self, agent: Agent, owner: Hashable) -> None:
         """Take an owner from an agent's pause, if it is one. The run continues after the last."""

@@ -7,17 +7,17 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import date, datetime, time
+from datetime import UTC, datetime
 from typing import ClassVar, Final
 
 from tallystick import Agent, Invalid, NotFound, Reason
 from tallystick_node.console.agent.log_reads import Head
 from tallystick_node.console.formats import line
+from tallystick_node.console.times import parse_age, parse_moment
 
 _SEQ: Final = re.compile(r"[0-9]{1,18}|[0-9]{1,3}(,[0-9]{3}){1,5}")
 _NAME: Final = re.compile(r"[A-Za-z0-9._:/@-]{1,200}")
-_TIME_OF_DAY: Final = re.compile(r"[0-9]{2}:[0-9]{2}(:[0-9]{2})?")
-_WHOLE_SECOND: Final = re.compile(r":[0-9]{2}:[0-9]{2}(?![.,0-9])")
+_WHOLE_SECOND: Final = re.compile(r":[0-9]{1,2}:[0-9]{2}(?![.,0-9])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,19 +91,13 @@ def parse_seq(text: str) -> int | None:
 
 
 def parse_time(text: str) -> datetime | None:
-    """Return the time of an ISO 8601 text, of `formats.clock`, or of today's `14:05`. The default zone is local."""
-    text = re.sub(r" (?!UTC$)[A-Z]{2,5}$", "", text).replace(" UTC", "Z")
-    try:
-        is_today = _TIME_OF_DAY.fullmatch(text)
-        parsed = datetime.combine(_today(), time.fromisoformat(text)) if is_today else datetime.fromisoformat(text)
-        # The page shows whole seconds, and such a time must find the mutation that it is shown for.
-        return (parsed.replace(microsecond=999_000) if _WHOLE_SECOND.search(f":{text}") else parsed).astimezone()
-    except ValueError, OverflowError, OSError:
-        return None
-
-
-def _today() -> date:
-    return datetime.now().astimezone().date()
+    """Return the time for a text of `parse_moment` or `parse_age`."""
+    if (age := parse_age(text)) is not None:
+        with contextlib.suppress(OverflowError):
+            return datetime.now(UTC) - age
+    parsed = parse_moment(text)
+    # The page shows whole seconds, and such a time must find the mutation that it is shown for.
+    return parsed.replace(microsecond=999_000) if parsed and _WHOLE_SECOND.search(f":{text}") else parsed
 
 
 async def find_point(agent: Agent, head: Head, text: str) -> int | None:

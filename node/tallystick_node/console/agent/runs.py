@@ -37,7 +37,7 @@ OTHER_STEPS: Final = "steps:"
 """The key of the entry for the steps that belong to no run."""
 
 _ACTIVE: Final = (*IN_PROGRESS, "held", "cancelling")
-_GRAPH_BEGINS: Final = "graph.begin"
+GRAPH_BEGINS: Final = "graph.begin"
 _START: Final = "agent.start"
 _WAITS: Final = {
     "ask": "(answer)",
@@ -139,7 +139,7 @@ async def read_doing(agent: Agent, head: Head, steps: Sequence[TimelineStep], qu
             replace(run, status=status, why=why) if run.status in ("running", "unfinished") else run for run in runs
         ]
     has_more = has_more or (bool(steps) and head.seq - head.oldest > limits.AGENT_ITEMS)
-    turns = (each.ended_seq for each in steps if readable_name(each.name).endswith(_GRAPH_BEGINS))
+    turns = (each.ended_seq for each in steps if readable_name(each.name).endswith(GRAPH_BEGINS))
     return Doing(status, why, runs, has_more, max(turns, default=0))
 
 
