@@ -36,7 +36,7 @@ class WarningCode(enum.Enum):
     FALLBACK_REPEATED = "A retry repeats a call whose fallback may have taken effect."
     GRAPH_EDITED = "An edit of a thread has moved it past unfinished nodes."
     LEASE_LOST = "A lease has run out, or was ended by force."
-    LIMIT_EXCEEDED = "Work goes on without its permit, so a limit may be exceeded."
+    LIMIT_EXCEEDED = "Work continues without its permit, so a limit may be exceeded."
     LOOP_BLOCKED = "Code blocks the event loop, so a thread renews the lease."
     MAINTENANCE_FAILED = "An adapter could not mark its prefix, or remove old or expired values."
     MESSAGE_CONSUMED = "The loser of a race has begun an effect for a message, so nothing else receives that message."
@@ -71,11 +71,11 @@ class WarningCode(enum.Enum):
     WRITE_MISSED = "A run has lost a lock between a read and a write, so it may have missed the work of another."
 
 
-def with_code(text: str, code: WarningCode | None) -> str:
+def with_code(text: str, code: WarningCode) -> str:
     """Return a warning as people see it. It ends with its code, as an error ends with its reason."""
-    return f"{text} [{code.name}]" if code else text
+    return f"{text} [{code.name}]"
 
 
-def warn(logger: logging.Logger, text: str, *args: object, code: WarningCode | None) -> None:
+def warn(logger: logging.Logger, text: str, *args: object, code: WarningCode) -> None:
     """Log a warning, with its code in the record's attribute `code`. If there are `args`, `text` is their format."""
-    logger.warning(with_code(text, code), *args, extra={"code": code and code.name}, stacklevel=2)
+    logger.warning(with_code(text, code), *args, extra={"code": code.name}, stacklevel=2)

@@ -194,12 +194,12 @@ class Notes:
         inherited = earlier.value.get("names", ()) if earlier and earlier in self._unwritten else ()
         return self.add(kind, key, {**value, "names": [*inherited, *self.drop(filter(None, [earlier, *others]))]})
 
-    def warn(self, warning: str, key: str = "", *, code: WarningCode | None = None) -> None:
+    def warn(self, warning: str, key: str = "", *, code: WarningCode) -> None:
         """Give the run a warning, and log it once in this process. The default key is the digest of `warning`."""
         warn_once(warning, code=code)
         self.add_warning(key or digest_of(warning), warning, code=code)
 
-    def add_warning(self, key: str, warning: str, *, code: WarningCode | None = None) -> None:
+    def add_warning(self, key: str, warning: str, *, code: WarningCode) -> None:
         """Give the run a warning that the caller logs, unless the run has one for this key."""
         if self.get(DIVERGED, key) is None:
             self.add(DIVERGED, key, {"new": "", "warning": with_code(warning, code)})

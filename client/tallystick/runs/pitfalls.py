@@ -13,6 +13,6 @@ logger = logging.getLogger(__name__)
 
 
 @functools.lru_cache(maxsize=_REMEMBERED)
-def warn_once(text: str, *, code: WarningCode | None = None) -> None:
+def warn_once(text: str, *, code: WarningCode) -> None:
     """Log a warning, unless it was logged before."""
     warn(logger, text, code=code)

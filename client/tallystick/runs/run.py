@@ -406,7 +406,7 @@ class Run:
 
     # Checks of the code
 
-    def warn(self, warning: str, *, code: WarningCode | None = None) -> None:
+    def warn(self, warning: str, *, code: WarningCode) -> None:
         """Log a warning once, and give it to the run if that is a workflow's. Any thread may call this."""
         pitfalls.warn_once(warning, code=code)
         if self.workflow and not self.has_ended:

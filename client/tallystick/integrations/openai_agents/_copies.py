@@ -34,6 +34,7 @@ from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick._model.outline import is_record
 from tallystick._model.shaped import Shaped
+from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
 from tallystick.integrations._loops.agent_context import checked_callback
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
@@ -286,7 +287,7 @@ class DurableCopies:
             if isinstance(model, agents.OpenAIChatCompletionsModel) and not response.usage:
                 if call.settings.include_usage:
                     raise unfinished_stream(model.model, "leave out include_usage, or use run_agent", "its usage")
-                warn_once(_UNCHECKED_STREAM)
+                warn_once(_UNCHECKED_STREAM, code=WarningCode.OUTPUT_UNCHECKED)
             usage = deserialize_usage({"requests": 1, **(response.usage.model_dump() if response.usage else {})})
             reply = ModelResponse(response.output or items, usage, response.id)
             if hasattr(reply, "end_turn"):  # Newer SDKs let a model go on after a message.
@@ -405,7 +406,14 @@ class DurableCopies:
             )
             if output is not None and (scope := self.loop.scope):  # Only the SDK's traces would show it.
                 line = error_line(error, scope.run.replay.guard)
-                logger.warning("tool %s of agent %r failed (%s), and its model continues", tool.name, agent.name, line)
+                warn(
+                    logger,
+                    "tool %s of agent %r failed (%s), and its model continues",
+                    tool.name,
+                    agent.name,
+                    line,
+                    code=WarningCode.ATTEMPT_FAILED,
+                )
                 has_failed = True
             return output
 
@@ -432,7 +440,7 @@ class DurableCopies:
             is_for_code = tool.output_json_schema is not None or "programmatic" in (tool.allowed_callers or ())
             plain = to_jsonable_python(output) if is_for_code else _for_model(output)
             if (self.has_hooks or agent.hooks or callable(agent.tool_use_behavior)) and repr(plain) != repr(output):
-                warn_once(HOOK_WARNING.format(tool.name))
+                warn_once(HOOK_WARNING.format(tool.name), code=WarningCode.VALUE_DIFFERS)
             found: dict[str, Any] = {"output": plain}
             if tool.tool_output_guardrails and repr(plain) != repr(output):
                 found["verdicts"] = await _judge(tool, agents.ToolOutputGuardrailData(context, agent, output))

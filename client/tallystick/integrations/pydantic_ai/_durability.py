@@ -57,6 +57,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
+from tallystick._warnings import WarningCode
 from tallystick.errors import TallystickError
 from tallystick.integrations._loops.cut_calls import has_model_budget
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
@@ -323,7 +324,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             if EXECUTING and threading.current_thread() is not threading.main_thread():
                 warn_once(
                     f"agent {self.name!r} runs on a thread that is not part of a run, so its calls aren't stored. If a "
-                    "workflow has given this thread its work, await the agent in that workflow instead"
+                    "workflow has given this thread its work, await the agent in that workflow instead",
+                    code=WarningCode.USAGE_UNCOUNTED,
                 )
             note_result(result := await super().wrap_run(ctx, handler=handler), ctx.conversation_id)
             return result
@@ -368,7 +370,8 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
             if around is None and ctx.usage.requests > counted.requests:
                 warn_once(
                     f"the usage of agent {self.name!r} has requests from elsewhere. If a subagent has made them, give "
-                    "it its own TallystickDurability(), or no limit or budget counts its calls"
+                    "it its own TallystickDurability(), or no limit or budget counts its calls",
+                    code=WarningCode.USAGE_UNCOUNTED,
                 )
             note_finished(loop, ctx.conversation_id, result.new_messages())
             fields = "timestamp", "record_id", "run_id", "conversation_id"  # The ids can't change while the agent runs.
@@ -575,7 +578,7 @@ class _Step:
                 if dumped["kind"] in (*_FAILED_KINDS, "tool_failed"):
                     await end_failed_tool(cast("Scope", CURRENT.get()))
             if has_result and has_tool_hooks(ctx) and repr(load_outcome(codec, dumped).result) != repr(result.result):
-                warn_once(HOOK_WARNING.format(params.name))
+                warn_once(HOOK_WARNING.format(params.name), code=WarningCode.VALUE_DIFFERS)
             return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
 
         keep, blocks = partial(_keep_outcome, _RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
@@ -657,7 +660,8 @@ def _first_metadata(loop: Loop, ctx: RunContext[Any], call: ToolCallPart, given:
     if given and note.value["metadata"] != text and loop.awaits_approval(place, call.tool_name):
         notes.warn(
             f"the approval of {call.tool_name!r} now has other metadata than its question shows. Check that the tool "
-            "has done what was approved, which it finds in ctx.tool_call_metadata"
+            "has done what was approved, which it finds in ctx.tool_call_metadata",
+            code=WarningCode.APPROVAL_DIFFERS,
         )
     return json.loads(note.value["metadata"])
 
