@@ -48,7 +48,7 @@ def check_finished(reply: ModelResponse, model: object) -> None:
 
 
 def is_pending(reply: ModelResponse, sent: Sequence[ModelMessage]) -> bool:
-    """Return whether a reply only says that the provider's job goes on. The job's last reply has all of its usage."""
+    """Return whether a reply only says that the provider's job continues. Its last reply has all of its usage."""
     if reply.state != "suspended":
         return False
     polled = (each.provider_response_id for each in sent[-1:] if isinstance(each, ModelResponse))
