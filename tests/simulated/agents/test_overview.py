@@ -45,17 +45,17 @@ async def draft():
 
 
 @tallystick.step
-async def mark(agent):
-    await agent.append(ops.set("/after", 1))
+async def mark(state):
+    state["after"] = 1
 
 
 async def finishes(_agent):
     await draft()
 
 
-async def raises(agent):
+async def raises(_agent):
     await draft()
-    await mark(agent)
+    await mark()
     raise ValueError
 
 

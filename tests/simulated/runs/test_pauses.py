@@ -167,7 +167,7 @@ async def test_a_pause_that_is_not_granted_in_time_leaves_the_agent_alone(client
 
 @simulated
 async def test_an_edit_reaches_a_run_that_retries_or_waits_for_an_answer(client: Client, person: Agent) -> None:
-    @tallystick.step
+    @tallystick.step(attempts=5)
     async def address(state: dict[str, str]) -> str:
         return state["address"]
 
