@@ -12,6 +12,7 @@ import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
@@ -63,7 +64,7 @@ from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, Reason
 from tallystick.history.agent_like import Point
 from tallystick.history.apply_merge import ATTEMPTS
 from tallystick.history.branches import Branches
-from tallystick.history.diff import StateChange
+from tallystick.history.diff import StateChange, same
 from tallystick.history.diff_operations import mutations
 from tallystick.history.history import History
 from tallystick.history.save_state import Base, StateSaver
@@ -85,7 +86,7 @@ from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.questions import Questions
 from tallystick.runs.races.first import first
 from tallystick.runs.refusals import refuse
-from tallystick.runs.retries.step_writes import write_once, writing_step
+from tallystick.runs.retries.step_writes import Repeat, write_once, writing_step
 from tallystick.runs.scope import CURRENT
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.runs.steps import StepChange, StepOperations, StepRequests, Steps
@@ -531,11 +532,19 @@ class Agent:
             raise Invalid("metadata belong to a checkpoint: give it a name", metadata={"field": "metadata"})
         if idempotency_key is None and expected_seq is None and (step := writing_step()):
             listed = [*mutations]
+            operations = [operation for each in listed for operation in each.operations]
+
+            def again(made: list[Operation]) -> Awaitable[Appended]:
+                mutation = replace(next(each for each in listed if each.operations), operations=tuple(made), id=b"")
+                return writes.append(self._writer, [mutation], None, None, None, None, timeout_s)
+
             return await write_once(
                 step,
                 (self.namespace, self._name, self._branch),
-                [repr(listed), checkpoint, metadata],
+                # The `repr` of a mutation is shortened.
+                [repr(listed), repr(operations), [repr(each.payload_json) for each in listed], checkpoint, metadata],
                 lambda key: writes.append(self._writer, listed, checkpoint, metadata, None, key, timeout_s),
+                Repeat(lambda _: operations, self._aside, again, timeout_s) if operations else None,
             )
         return await writes.append(
             self._writer, mutations, checkpoint, metadata, expected_seq, idempotency_key, timeout_s
@@ -651,10 +660,16 @@ class Agent:
                         timeout_s=timeout_s,
                     )
 
+                def replacement(stored: JSON) -> list[Operation]:
+                    is_whole = not merge or (base.text is not None and same(decode(base.text), stored))
+                    return [ops.replace(decode(saved))] if is_whole else []
+
                 try:
                     if idempotency_key is None and expected_seq is None and (step := writing_step()):
                         content = hashlib.sha256(saved).hexdigest()
-                        done = await write_once(step, (self.namespace, self._name, self._branch), content, write)
+                        repeat = Repeat(replacement, self._aside, lambda _: write(None), timeout_s)
+                        agent = self.namespace, self._name, self._branch
+                        done = await write_once(step, agent, content, write, repeat)
                     else:
                         done = await write(key_text(idempotency_key))
                 except Undecided, asyncio.CancelledError:

@@ -272,6 +272,38 @@ def reset(agent):
     return agent.save({"balance": 0}, merge=False)
 
 
+def write(*operations):
+    return lambda agent: agent.append(*operations)
+
+
+def put(balance):
+    return lambda agent: agent.update({"balance": balance})
+
+
+def save(balance):
+    async def saves(agent):
+        await agent.save(await agent.get_state() | {"balance": balance})
+
+    return saves
+
+
+def in_inner_step(made):
+    async def writes(agent):
+        @tallystick.step
+        async def inner():
+            await made(agent)
+
+        await inner()
+
+    return writes
+
+
+ops = tallystick.ops
+CLEAR = write(ops.delete("/balance"))
+LIST = write(ops.add("/balance", [0, 0]))
+FINISH_FIRST = [LIST, write(ops.set("/balance/0", 1)), write(ops.delete("/balance/0"))]
+
+
 @pytest.mark.parametrize("target", ["a", "other"])
 @pytest.mark.parametrize(
     ("first", "second", "balance"),
@@ -284,6 +316,17 @@ def reset(agent):
         ([add(10)], [add(1)], 11),
         ([add(10)], [], 10),
         ([reset, add(10)], [reset, add(10)], 10),
+        ([put(1), put(2)], [put(1)], 1),
+        ([put(1), CLEAR], [put(1)], 1),
+        ([put(1), CLEAR, put(2)], [put(1), CLEAR, add(5)], 5),
+        ([put(0), add(10), put(5)], [put(0), add(10)], 10),
+        ([write(ops.merge("", {"balance": 0})), add(10)], [write(ops.merge("", {"balance": 0})), add(10)], 10),
+        ([put(0), save(1), save(2)], [save(1)], 1),
+        ([put(0), save(1), add(10)], [save(1), add(10)], 11),
+        ([put(0), add(1), in_inner_step(add(10))], [put(0), add(1), in_inner_step(add(10))], 11),
+        ([put(0), add(10, idempotency_key="k"), add(1)], [put(0), add(10, idempotency_key="k"), add(1)], 11),
+        (FINISH_FIRST, FINISH_FIRST, [0]),
+        ([put("x" * 400 + "1")], [put("x" * 400 + "2")], "x" * 400 + "2"),
     ],
 )
 @simulated()
