@@ -12,6 +12,7 @@ import dataclasses
 import enum
 import functools
 import inspect
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
@@ -44,6 +45,27 @@ def to_json(value: object, *, has_unset_nulls: bool = True) -> JSON:
     converted = _convert(value, 0, _dumped if has_unset_nulls else _without_unset_nulls)
     text = encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
     return decode(text) if b"secret" in text else converted  # That replaces each `Secret` by its reference.
+
+
+def is_beyond_json(value: object) -> bool:
+    """Return whether a value is a number that JSON can't hold: NaN, an infinity, or an integer beyond 64 bits."""
+    if isinstance(value, float):
+        return not math.isfinite(value)
+    return isinstance(value, int) and not -(2**63) <= value < 2**64
+
+
+def with_number_texts(value: object) -> JSON:
+    """Do the same as `to_json`, but with the text of each number that JSON can't hold."""
+
+    def replaced(part: JSON) -> JSON:
+        if isinstance(part, dict):
+            return {key: replaced(each) for key, each in part.items()}
+        if isinstance(part, list):
+            return [*map(replaced, part)]
+        # Unlike `str`, `Decimal` takes integers of any length.
+        return str(Decimal(cast("float", part))) if is_beyond_json(part) else part
+
+    return to_json(replaced(_convert(value, 0)))
 
 
 def sent_json(value: object) -> JSON:

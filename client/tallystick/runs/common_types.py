@@ -25,7 +25,7 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from tallystick._model.conversion import parts_of, sorted_keys, stored_fields
+from tallystick._model.conversion import is_beyond_json, parts_of, sorted_keys, stored_fields
 from tallystick._model.json import MAX_DEPTH, PayloadRef, decode
 from tallystick._model.shaped import Shape
 from tallystick.errors import Invalid
@@ -49,6 +49,8 @@ _FROM_TEXT: Final[Mapping[str, Callable[[str], object]]] = {
     "PosixPath": Path,
     "WindowsPath": Path,
     "timedelta": _duration,
+    "float": float,
+    "int": lambda text: int(Decimal(text)),
 }
 _OF_TEXT: Final = frozenset(
     {Decimal, UUID, PurePosixPath, PureWindowsPath, type(Path()), ZoneInfo, datetime, date, time, timedelta}
@@ -62,6 +64,8 @@ _FACTORIES: Final[Mapping[str, type]] = {kind.__name__: kind for kind in (list, 
 def types_in(value: Any, *, enters_objects: bool, depth: int = 0) -> Shape:
     """Return the tree for a value. It is empty if the value has none of these types."""
     kind = type(value)
+    if kind is not str and is_beyond_json(value):
+        return {"type": "float" if isinstance(value, float) else "int"}
     if kind in SCALARS or depth >= MAX_DEPTH:
         return {}
     if kind in _OF_TEXT:

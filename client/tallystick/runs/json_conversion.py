@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import orjson
 
 from tallystick._model.binary import START_UTF8
-from tallystick._model.conversion import stored_fields, to_json
+from tallystick._model.conversion import stored_fields, to_json, with_number_texts
 from tallystick._model.json import JSON, PayloadRef, decode, dumps, encode
 from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
@@ -69,6 +69,10 @@ _TRUTH: Final = {"yes": True, "y": True, "on": True, "1": True, "no": False, "n"
 _UNFIT: Final = "a value that its annotation doesn't restore. Annotate it with its exact type"
 _UNSTABLE: Final = "a field that its type makes up again in each replay, as a validator may"
 _RESULT_IS_KEPT: Final = "The result is stored. Once its annotation has changed, a retry gets it without a new call."
+_STEP_IS_FINISHED: Final = (
+    "The step has finished and isn't called again. For new runs, let it return JSON, a dataclass or a Pydantic model. "
+    "To continue this run without the result, annotate the step with `-> None`."
+)
 
 
 class Types:
@@ -100,7 +104,10 @@ class Types:
 
     def result_json(self, result: object) -> JSON:
         """Return what is stored for a result. If it won't come back equal, its shape says so, and `convert` raises."""
-        stored, wanted = to_json(result), self._annotation("return")
+        try:
+            stored, wanted = to_json(result), self._annotation("return")
+        except Invalid:
+            return self._with_number_texts(result)
         shape, is_exact = ({}, False) if self.is_json("return") else self.shapes.shape_as(wanted, result, stored)
         if is_exact:
             return with_shape(stored, shape)
@@ -116,6 +123,17 @@ class Types:
         if isinstance(stored, dict | list) and self._result_classes and "own" not in shape:
             return self._with_made_defaults(with_shape(stored, shape | {"fits": True}))
         return with_shape(stored, shape)
+
+    def _with_number_texts(self, result: object) -> JSON:
+        """Return what is stored for a result with a number that JSON can't hold. Raise `Invalid` for other results."""
+        stored = with_number_texts(result)
+        typed = {"types": types_in(result, enters_objects=True)}
+        for shape in typed, {"own": True, "types": types_in(result, enters_objects=False)}:
+            with suppress(Exception):  # Validators may raise anything.
+                restored = self.validate("return", with_shape(deepcopy(stored), shape))
+                if not first_loss(result, restored, Allowed(self._package)):
+                    return with_shape(stored, shape)
+        return with_shape(stored, typed | {"lost": [annotation_digest(self._annotation("return")), _UNFIT]})
 
     def exact_shape(self, name: str, value: object, stored: JSON, shape: Shape) -> tuple[Shape, Loss | None]:
         """Return a shape and what is lost with it, or one that ignores the annotation if only that is in the way."""
@@ -245,6 +263,9 @@ class Types:
         """
         wanted = self._annotation(name)
         plain, shape = (value.value, value.shape) if isinstance(value, Shaped) else (value, {})
+        if "unstored" in shape and wanted not in (None, type(None)):
+            text = f"{self._shown}: its result cannot be stored: {shape['unstored']}"
+            raise Invalid(text, reason=Reason.VALUE_LOST, metadata={"field": name}, advice=_STEP_IS_FINISHED)
         if "lost" in shape and shape["lost"][0] == annotation_digest(wanted):
             raise self._lost(name, shape["lost"][1])
         if name == "return" and "library" in shape and "lost" not in shape and self.is_json(name):
@@ -355,6 +376,12 @@ class Types:
         if adapter is not None and to_json(value) != value:  # It has objects that `Shapes` has built.
             return adapter.validate_python(value)
         return value if adapter is None else _validate(adapter, value)
+
+
+def unstored_result(error: Invalid) -> JSON:
+    """Return what is stored in place of a step's result that has no JSON. `convert` raises for it."""
+    problem = error.message.removesuffix(f", at {error.metadata.get('path')}")  # A shape must not hold keys.
+    return with_shape(None, {"unstored": problem})
 
 
 def held_if_old(error: Invalid) -> BaseException:

@@ -5,19 +5,26 @@ from __future__ import annotations
 import site
 import sys
 import sysconfig
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import cached_property
-from itertools import islice
+from itertools import count, islice
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any, Final, cast
 from uuid import UUID
 
-from tallystick._model.conversion import is_model
+from tallystick._model.conversion import is_model, stored_fields
 from tallystick._model.outline import is_handle
 
 _NAMED_VALUES: Final = 200
 """`names_in` looks at this many attributes, from the top down."""
+_DATA_PARTS: Final = 10_000
+"""`data_of` gives up on a value with more containers and objects than this."""
 _LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 
 
@@ -45,6 +52,43 @@ def attributes(value: object, *, with_private: bool) -> Iterator[tuple[str, obje
     for name in (*own, *slots, *private):
         if (with_private or not name.startswith("_")) and not isinstance(getattr(kind, name, None), cached_property):
             yield name, own[name] if name in own else getattr(value, name, None)
+
+
+def data_of(root: object, own_package: str) -> object:
+    """Return a copy of the public data in a value, to compare it later. Return None unless the value has only data.
+
+    The program's own objects count as data. One that holds a socket, a lock or another library's object is a client,
+    whose counters and sessions no replay needs.
+    """
+    parts = count()
+
+    def copied(value: Any, outer: tuple[int, ...]) -> object:
+        if value is None or isinstance(value, str | bytes | int | Enum):
+            return value
+        if isinstance(value, float):
+            return repr(value)  # NaN differs from itself.
+        if is_handle(value) or isinstance(value, type) or next(parts) > _DATA_PARTS:
+            raise ValueError
+        is_object = isinstance(value, SimpleNamespace) or stored_fields(type(value)) is not None
+        is_object = is_object or not is_of_library(value, own_package)
+        if not (is_object or isinstance(value, dict | list | tuple | set | frozenset | deque)):
+            if not isinstance(value, date | time | timedelta | Decimal | UUID | PurePath):
+                raise ValueError
+            return repr(value)
+        if id(value) in outer:  # Objects may refer to each other.
+            return outer.index(id(value))
+        outer = (*outer, id(value))
+        own = {name: copied(each, outer) for name, each in attributes(value, with_private=True)} if is_object else {}
+        found: dict[object, object] = {name: each for name, each in own.items() if not name.startswith("_")}
+        if isinstance(value, dict):
+            found[0] = {key: copied(each, outer) for key, each in value.items()}
+        elif isinstance(value, list | tuple | set | frozenset | deque):
+            found[0] = [copied(each, outer) for each in value]
+        return found
+
+    with suppress(Exception):  # Also if it is too deep, a proxy refuses to be read, or another thread is changing it.
+        return copied(root, ())
+    return None
 
 
 def is_same_object(one: object, other: object) -> bool:

@@ -26,9 +26,9 @@ from tallystick.runs.forks import EndingForks
 from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
 from tallystick.runs.identity import STEP_LABELS, check_label, function_name, once_name, stored_label
 from tallystick.runs.implicit_inputs import plain_fields
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.json_conversion import Types, unstored_result
 from tallystick.runs.losses import Allowed, first_loss
-from tallystick.runs.own_objects import is_of_library
+from tallystick.runs.own_objects import data_of, is_of_library
 from tallystick.runs.retry import ATTEMPTS, GiveUp, RetryPolicy
 
 if TYPE_CHECKING:
@@ -368,10 +368,13 @@ class StepCall:
         step, given, fields = self.step, self.given, self._public_fields()
         if self.is_restored or not (step.identified_by is None or step.takes_key):
             given = step.as_json(self.arguments, None)
+        objects = self._objects(given)
         yield
         changed = [
             name for name, before in given.items() if isinstance(before, dict | list) and self._differs(name, before)
         ]
+        if objects:  # One that is no data any more is a client that has connected.
+            changed += [name for name, data in self._objects(given).items() if objects.get(name, data) != data]
         now = self._public_fields()
         changed += [f"self.{name}" for name in fields | now if fields.get(name) != now.get(name)]
         if changed:
@@ -380,11 +383,17 @@ class StepCall:
             error = Invalid(
                 f"{', '.join(changed)} changed during step {step.label}. A replay skips the step, so that change would "
                 "be lost. Change a copy and return it, or use the parameter `state`. If other code changes an argument "
-                "meanwhile, pass a copy. Give a cache in `self` a name that begins with an underscore",
+                "meanwhile, pass a copy. Give a cache in an object a name that begins with an underscore",
                 reason=Reason.CHANGE_LOST,
                 metadata={"step": step.label, "changed": ",".join(changed)},
             )
             raise refusal(scope, error)
+
+    def _objects(self, given: Collection[str]) -> dict[str, object]:
+        """Return the data in the arguments that aren't JSON, apart from `self`."""
+        names = [name for name in self.arguments if name not in given and name != self.step.owner_parameter]
+        package = (getattr(self.step.function, "__module__", None) or "").partition(".")[0] if names else ""
+        return {name: data for name in names if (data := data_of(self.arguments[name], package)) is not None}
 
     def _differs(self, name: str, before: JSON) -> bool:
         try:
@@ -403,8 +412,9 @@ class StepCall:
         try:
             return self.step.types.result_json(result)
         except Invalid as error:
-            if inspect.iscoroutine(result):
-                result.close()
+            if not inspect.iscoroutine(result):  # The step has happened, so it must not count as failed.
+                return unstored_result(error)
+            result.close()
             raise TypeError(f"{self.step.label}: its result cannot be stored: {error.message}") from None
 
 

@@ -1,5 +1,7 @@
 """A value comes back equal or is refused, and so is a change or a call that a replay would get wrong."""
 
+import math
+import threading
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
@@ -61,6 +63,56 @@ async def test_neither_does_what_a_write_returns(cluster, client):
         return await write_note()
 
     assert await client.agent("a").run(writes) == happened[0]
+
+
+def returning(value, annotation):
+    async def returns():
+        happened.append("ann")
+        return value
+
+    returns.__annotations__ = {"return": annotation}
+    return tallystick.step(returns)
+
+
+class Score(BaseModel):
+    best: float
+
+
+def passing_on(value, annotation):
+    step = returning(value, annotation)
+
+    async def passes_on(agent):
+        result = await step()
+        await agent.sleep(100)
+        return result
+
+    passes_on.__annotations__ = {"return": annotation}
+    return tallystick.workflow(passes_on)
+
+
+@pytest.mark.parametrize(
+    ("value", "annotation"),
+    [
+        (math.inf, Any),
+        (math.nan, float),
+        (2**80, int),
+        ({"score": -math.inf, 7: (-(2**80), "Infinity")}, Any),
+        (Quote(2**80), Quote),
+        ([Score(best=math.inf)], list[Score]),
+    ],
+)
+@simulated()
+async def test_numbers_that_json_lacks_come_back(cluster, client, value, annotation):
+    result = await client.agent("a").run(passing_on(value, annotation))
+    assert (repr(result), happened) == (repr(value), ["ann"])
+
+
+@simulated()
+async def test_a_result_without_json_leaves_its_step_finished(cluster, client):
+    for _ in range(2):
+        with refused(Reason.VALUE_LOST):
+            await client.agent("a").run(passing_on(object(), Any))
+    assert (await client.agent("a").run(passing_on(object(), None)), happened) == (None, ["ann"])
 
 
 def quoting(annotation):
@@ -148,6 +200,20 @@ async def add_reply(messages):
     messages.append("hello")
 
 
+class Cart:
+    def __init__(self, *items, connection=None):
+        self.items, self._connection, self._cache = [*items], connection, []
+
+
+@tallystick.step(identified_by=())
+async def change(how, cart):
+    how(cart)
+
+
+def add_item(cart):
+    cart.items.append(1)
+
+
 @tallystick.step
 async def keep_price(state):
     state["price"] = Decimal("19.90")
@@ -161,6 +227,9 @@ async def in_turn(*calls):
 MISTAKES = {
     "argument": (Reason.CHANGE_LOST, lambda: add_shipping([100])),
     "argument that identifies nothing": (Reason.CHANGE_LOST, lambda: add_reply([])),
+    "plain object": (Reason.CHANGE_LOST, lambda: change(add_item, Cart())),
+    "nested object": (Reason.CHANGE_LOST, lambda: change(lambda it: add_item(it[0].items[0]), [Cart(Cart())])),
+    "result without JSON": (Reason.VALUE_LOST, lambda: returning(Cart(), Any)()),
     "object": (Reason.CHANGE_LOST, lambda: Customer("ann").order()),
     "state": (Reason.VALUE_LOST, keep_price),
     "result": (Reason.VALUE_LOST, lambda: echo(Quote(5))),
@@ -191,6 +260,23 @@ async def test_a_mistake_is_refused_or_holds_an_old_run(cluster, client, monkeyp
         run = await client.agent("a").start(makes_mistake, which)
         await (is_held(run) if is_old else has_status(run, "done"))
     assert [each for each in happened if each != "ann"] == ([] if is_old else [MISTAKES[which][0]])
+
+
+@pytest.mark.parametrize(
+    ("how", "connection"),
+    [
+        (add_item, threading.Lock()),
+        (lambda cart: vars(cart).update(items=[1], _connection=threading.Lock()), None),
+        (lambda cart: cart._cache.append(1), None),
+    ],
+    ids=["client", "client that connects", "cache"],
+)
+@simulated()
+async def test_a_client_or_a_cache_may_change(cluster, client, how, connection):
+    async def uses(agent):
+        await change(how, Cart(connection=connection))
+
+    await client.agent("a").run(uses)
 
 
 @simulated()

@@ -46,7 +46,7 @@ class Flaky:
 def test_the_program_of_a_support_agent() -> None:
     model, sent = Flaky(2), []
 
-    @tallystick.step
+    @tallystick.step(attempts=5)
     def draft(text: str) -> str:
         return model(text)
 
@@ -95,7 +95,7 @@ async def test_the_same_with_coroutines() -> None:
 async def test_plain_functions_in_async_code_run_in_threads() -> None:
     model = Flaky(1)
 
-    @tallystick.step
+    @tallystick.step(attempts=5)
     def draft(text: str) -> str:
         return model(text)
 
@@ -114,7 +114,7 @@ async def test_plain_functions_in_async_code_run_in_threads() -> None:
 def test_errors_of_the_program_are_raised_at_once(error: type[Exception], attempts: int) -> None:
     model = Flaky(9, error)
 
-    @tallystick.step
+    @tallystick.step(attempts=5)
     def draft(text: str) -> str:
         return model(text)
 
@@ -126,11 +126,11 @@ def test_errors_of_the_program_are_raised_at_once(error: type[Exception], attemp
 def test_an_outer_step_does_not_repeat_the_attempts_of_an_inner_one() -> None:
     model = Flaky(99)
 
-    @tallystick.step
+    @tallystick.step(attempts=5)
     def inner() -> str:
         return model("a")
 
-    @tallystick.step
+    @tallystick.step(attempts=5)
     def outer() -> str:
         return inner()
 
@@ -146,7 +146,7 @@ def test_what_an_attempt_has_paid_the_next_one_has() -> None:
     def pay(text: str) -> str:
         return model(text)
 
-    @tallystick.step
+    @tallystick.step(attempts=5)
     def order() -> list[str]:
         return [pay("a"), pay("a"), orders("b")]
 
@@ -182,7 +182,7 @@ def test_results_that_cannot_be_stored_are_errors_of_the_program() -> None:
         return iter([1])
 
     for function in (connect, rows):
-        with pytest.raises(TypeError, match=function.__name__):  # type: ignore[attr-defined]
+        with pytest.raises(Invalid, match=function.__name__):  # type: ignore[attr-defined]
             run(lambda agent, function=function: function())
     assert happened == [1]
 
