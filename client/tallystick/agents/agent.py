@@ -70,6 +70,7 @@ from tallystick.history.history import History
 from tallystick.history.save_state import Base, StateSaver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease, release_lease
 from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
+from tallystick.outbox.apply_operations import apply_operation
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
@@ -544,7 +545,7 @@ class Agent:
                 # The `repr` of a mutation is shortened.
                 [repr(listed), repr(operations), [repr(each.payload_json) for each in listed], checkpoint, metadata],
                 lambda key: writes.append(self._writer, listed, checkpoint, metadata, None, key, timeout_s),
-                Repeat(lambda _: operations, self._aside, again, timeout_s) if operations else None,
+                Repeat(lambda _: operations, apply_operation, self._aside, again, timeout_s) if operations else None,
             )
         return await writes.append(
             self._writer, mutations, checkpoint, metadata, expected_seq, idempotency_key, timeout_s
@@ -667,7 +668,7 @@ class Agent:
                 try:
                     if idempotency_key is None and expected_seq is None and (step := writing_step()):
                         content = hashlib.sha256(saved).hexdigest()
-                        repeat = Repeat(replacement, self._aside, lambda _: write(None), timeout_s)
+                        repeat = Repeat(replacement, apply_operation, self._aside, lambda _: write(None), timeout_s)
                         agent = self.namespace, self._name, self._branch
                         done = await write_once(step, agent, content, write, repeat)
                     else:

@@ -24,7 +24,6 @@ from tallystick._model.log import Appended, Consistency, Operation, OperationKin
 from tallystick.errors import Compacted, Invalid
 from tallystick.history.agent_like import AgentLike
 from tallystick.history.diff import same
-from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.current import CURRENT, IN_ADAPTER, IN_NAMED_STEP
 from tallystick.runs.json_conversion import from_json
 from tallystick.runs.notes import BEGUN
@@ -65,11 +64,13 @@ class Repeat:
 
     Attributes:
         operations: returns what the write does to a state.
+        apply: returns the state after an operation. That is code of the outbox, which runs may not import.
         reader: returns an object for the agent whose reads the program's next save doesn't build on.
         write: makes some of those operations, without the step's key.
     """
 
     operations: Callable[[JSON], Sequence[Operation]]
+    apply: Callable[[JSON, Operation], JSON]
     reader: Callable[[], AgentLike]
     write: Callable[[list[Operation]], Awaitable[Appended | None]]
     timeout_s: float | None
@@ -136,7 +137,7 @@ async def _set_again(
                 continue
             set_again |= dict.fromkeys(places, head.seq)
         with suppress(Invalid):  # Such as the deletion of what is still missing.
-            state = apply_operation(state, operation)
+            state = repeat.apply(state, operation)
             made.append(operation)
     return None if same(state, head.state) else await repeat.write(made)
 
