@@ -151,9 +151,9 @@ async def run_graph(
             one turn. For further turns, and to continue it under a key or a schedule, pass the `thread_id`.
         key: Identifies the turn, so that a deploy may reword its input. Calls in several tasks each need one. With a
             key, the default `thread_id` is `AGENT/KEY` in place of the agent's name.
-        model_calls: A step's options for model calls, and but for `timeout_s` for all other code outside tools.
-            Without `retry_on`, that other code gets another attempt only after a transient error, so that the refusal
-            of a guardrail stands.
+        model_calls: A step's options for model calls. Other code outside tools has one attempt, unless these options
+            have `attempts`, `backoff` or `retry_on`. Without `retry_on`, it then gets another attempt only after a
+            transient error, so that the refusal of a guardrail stands.
             The `limit` and a budget count only the calls of LangChain's chat models and LLMs.
         tool_calls: A step's options for tools, which get one attempt by default.
         price: "listed" for the prices in the package `genai-prices`, or a dict with the dollars for a million
