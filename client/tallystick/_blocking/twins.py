@@ -1364,10 +1364,12 @@ class SyncAgent:
     ) -> Appended | None:
         """Store what you have changed in the agent's state, which you pass as a whole value or Pydantic model.
 
-        The state is compared with the one that this object has last read or saved, and only the differences are sent.
-        What other writers or steps have changed meanwhile stays. If several tasks, threads or tools share the object,
-        each one's own read counts. If you read the state with `rehydrate_as`, fields that your model doesn't know stay
-        too, and `ops.delete` removes them.
+        Change the object that a read has returned, and pass that. It is compared with that read, or with its own last
+        save, and only the differences are sent. What other writers or steps have changed meanwhile stays. If you read
+        the state with `rehydrate_as`, fields that your model doesn't know stay too, and `ops.delete` removes them.
+
+        This `Agent` recognizes the last 8 objects that it has read or saved. Any other value, such as a copy, is
+        compared with what the calling task, thread or tool has last read or saved.
 
         Example:
             state = agent.get_state()
@@ -1385,8 +1387,9 @@ class SyncAgent:
 
         Raises:
             Conflict: With the reason `MERGE_CONFLICT`, another write has changed the place in `metadata["path"]` too,
-                even if to the same value, or this object hasn't read the values that it would replace. Otherwise, the
-                log doesn't end at `expected_seq`, or other writers kept appending.
+                even if to the same value, or this object hasn't read the values that it would replace, or no read has
+                returned the value and it is unclear whether it is meant to undo another write. Otherwise, the log
+                doesn't end at `expected_seq`, or other writers kept appending.
             Invalid: The state is not JSON or is too large, or the difference is larger than an append may be (2 MB).
         """
         return self._portal.run(

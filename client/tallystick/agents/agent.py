@@ -67,7 +67,7 @@ from tallystick.history.branches import Branches
 from tallystick.history.diff import StateChange, same
 from tallystick.history.diff_operations import mutations
 from tallystick.history.history import History
-from tallystick.history.save_state import Base, StateSaver
+from tallystick.history.save_state import StateSaver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease, release_lease
 from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
 from tallystick.outbox.apply_operations import apply_operation
@@ -619,10 +619,12 @@ class Agent:
     ) -> Appended | None:
         """Store what you have changed in the agent's state, which you pass as a whole value or Pydantic model.
 
-        The state is compared with the one that this object has last read or saved, and only the differences are sent.
-        What other writers or steps have changed meanwhile stays. If several tasks, threads or tools share the object,
-        each one's own read counts. If you read the state with `rehydrate_as`, fields that your model doesn't know stay
-        too, and `ops.delete` removes them.
+        Change the object that a read has returned, and pass that. It is compared with that read, or with its own last
+        save, and only the differences are sent. What other writers or steps have changed meanwhile stays. If you read
+        the state with `rehydrate_as`, fields that your model doesn't know stay too, and `ops.delete` removes them.
+
+        This `Agent` recognizes the last 8 objects that it has read or saved. Any other value, such as a copy, is
+        compared with what the calling task, thread or tool has last read or saved.
 
         Example:
             state = await agent.get_state()
@@ -640,16 +642,17 @@ class Agent:
 
         Raises:
             Conflict: With the reason `MERGE_CONFLICT`, another write has changed the place in `metadata["path"]` too,
-                even if to the same value, or this object hasn't read the values that it would replace. Otherwise, the
-                log doesn't end at `expected_seq`, or other writers kept appending.
+                even if to the same value, or this object hasn't read the values that it would replace, or no read has
+                returned the value and it is unclear whether it is meant to undo another write. Otherwise, the log
+                doesn't end at `expected_seq`, or other writers kept appending.
             Invalid: The state is not JSON or is too large, or the difference is larger than an append may be (2 MB).
         """
         plain, states = as_state(state), self._seen
         saved = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
         try:
             async with states.saving:
-                seen = states.base_of(state)
-                base = Base(seen.text, seen.is_in_doubt) if seen else Base(None)
+                origin = states.origin_of(state)
+                base = origin.base()
 
                 def write(key: str | None) -> Awaitable[Appended | None]:
                     return self._saver.save(
@@ -674,14 +677,16 @@ class Agent:
                     else:
                         done = await write(key_text(idempotency_key))
                 except Undecided, asyncio.CancelledError:
-                    if seen:
-                        seen.is_in_doubt = True
+                    if origin.seen:
+                        origin.seen.is_in_doubt = True
                     raise
-                states.note(saved, state)
+                states.note_saved(saved, state, origin)
                 return done
         except Conflict as error:
-            if error.reason is Reason.MERGE_CONFLICT and (scope := CURRENT.get()):
-                await refuse(scope, error)
+            if error.reason is Reason.MERGE_CONFLICT:
+                states.note_refused()
+                if scope := CURRENT.get():
+                    await refuse(scope, error)
             raise
 
     async def edit(

@@ -87,15 +87,22 @@ class WorkflowAgent(Agent):
         if _outside_steps(self) is None:
             return await super().save(state, **options)
         writer = self._aside()  # The write is made outside the run, where its reader isn't known.
-        writer._saver, writer._seen.newest = self._saver, self._seen.base_of(state)  # noqa: SLF001
-        saved = await _recorded(Agent.save)(writer, state, **options)
+        origin = self._seen.origin_of(state)
+        writer._saver, writer._seen.fixed = self._saver, origin  # noqa: SLF001
+        try:
+            saved = await _recorded(Agent.save)(writer, state, **options)
+        except Conflict as error:
+            if error.reason is Reason.MERGE_CONFLICT:
+                self._seen.note_refused()
+            raise
         plain = as_state(state)  # A later execution skips the write, and its next save still needs this base.
-        self._seen.note(self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state), state)
+        text = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
+        self._seen.note_saved(text, state, origin)
         return saved
 
     def _operations_of(self, write: object, args: Sequence[Any], options: Mapping[str, Any]) -> list[Operation]:
         """Return operations with the kinds and paths of those that a write makes."""
-        if write is Agent.save and (seen := self._seen.newest):
+        if write is Agent.save and (seen := self._seen.origin_of(args[0]).seen):
             return [ops.delete(each.path) for each in diff(decode(seen.text), to_json(as_state(args[0]))) if each.path]
         if write is Agent.update and isinstance(members := args[0] if args else options.get("members"), Mapping):
             return [ops.delete(pointer(key)) for key in members]
@@ -156,8 +163,8 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
                     await found[0].overwrites.check([*replaced_by(made)], self._other(self.name))
                 if tool:
                     parallel.check(tool, replaced_by(made))
-            elif matched and self._seen.newest:
-                self._seen.newest.is_in_doubt = True
+            elif matched and (seen := self._seen.origin_of(args[0]).seen):
+                seen.is_in_doubt = True
             keyed = {**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
             try:
                 with parallel.writing(tool, changed_by(made)) if tool else nullcontext():

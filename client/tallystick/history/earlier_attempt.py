@@ -52,14 +52,15 @@ class KeyedWrite:
         return [replace(each, id=self.id) for each in mutations]
 
     async def find(
-        self, agent: AgentLike, timeout_s: float | None, refusal: TallystickError | None = None
+        self, agent: AgentLike, timeout_s: float | None, refusal: TallystickError | None = None, *, is_far: bool = False
     ) -> Appended | None:
         """Return the append of an earlier attempt, or None.
 
         Args:
             refusal: the error with which this attempt ended.
+            is_far: search as far back as for a key that the node has recognized.
         """
-        reach = SEARCHED_AT_MOST if refusal is not None and refusal.reason is Reason.KEY_REUSED else SEARCHED
+        reach = SEARCHED_AT_MOST if is_far or (refusal and refusal.reason is Reason.KEY_REUSED) else SEARCHED
         try:
             head = await agent.state_digest(consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
         except NotFound:

@@ -113,7 +113,7 @@ class _Merger:
 
     def _object(self, path: str, base: dict[str, JSON], ours: dict[str, JSON], theirs: dict[str, JSON]) -> JSON:
         merged: dict[str, JSON] = {}
-        for key in dict.fromkeys([*ours, *theirs]):
+        for key in dict.fromkeys([*ours, *theirs, *base]):
             sides = (side.get(key, NOTHING) if key in side else NOTHING for side in (base, ours, theirs))
             value = self.value(f"{path}{pointer(key)}", *sides)
             if not isinstance(value, MissingType):

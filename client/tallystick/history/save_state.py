@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tallystick import ops
-from tallystick._model.json import JSON, check_text, decode, encode, split_pointer
+from tallystick._model.json import JSON, check_text, decode, encode, pointer, split_pointer
 from tallystick._model.log import Appended, Consistency, Operation
 from tallystick.errors import Conflict, NotFound, Reason, Refused
 from tallystick.history.agent_like import AgentLike
@@ -21,7 +21,7 @@ from tallystick.history.apply_merge import ATTEMPTS
 from tallystick.history.diff import diff, digest, same
 from tallystick.history.diff_operations import cost_bytes, mutations, operations
 from tallystick.history.earlier_attempt import KeyedWrite
-from tallystick.history.merge import merge, merge_apart
+from tallystick.history.merge import MissingType, Side, merge, merge_apart
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +39,16 @@ class Base:
 
     Attributes:
         is_in_doubt: an earlier attempt may have stored the caller's changes.
+        is_read: that state comes from a read, and the caller has not made it up.
+        is_read_object: the caller saves the very object that the read has returned.
+        earlier: other states that it may have copied instead, and for each whether it has saved that one.
     """
 
     text: bytes | None
     is_in_doubt: bool = False
+    is_read: bool = False
+    is_read_object: bool = False
+    earlier: tuple[tuple[bytes, bool], ...] = ()
 
 
 class StateSaver:
@@ -84,7 +90,9 @@ class StateSaver:
         try:
             done = await self._save(text, base, cause, expected_seq, write, timeout_s)
         except Refused as error:
-            if (done := await write.find(self._agent, timeout_s, error)) is None:
+            # A repeat after another read is refused here, before the node could recognize its key.
+            is_far = error.reason is Reason.MERGE_CONFLICT and bool(base and base.earlier)
+            if (done := await write.find(self._agent, timeout_s, error, is_far=is_far)) is None:
                 raise
         return done or await write.find(self._agent, timeout_s)
 
@@ -121,15 +129,23 @@ class StateSaver:
 
     def _merged(self, base: Base | None, wanted: JSON, known: _StateAtSeq) -> tuple[JSON, Conflict | None]:
         """Return the stored state with the caller's changes, and the refusal if that would undo another's."""
-        if base is None or (base.text is not None and base.text is known.text):
+        if base is None or (base.text is not None and base.text is known.text and not base.earlier):
             return self._keep(known.state, wanted), None
         if base.text is None:
             goal = self._keep(known.state, wanted)
             merged = merge({}, goal, known.state)
             return goal, _unread() if merged.conflicts or not same(merged.value, goal) else None
         before = decode(base.text)
-        merged = (merge if base.is_in_doubt else merge_apart)(before, self._keep(before, wanted), known.state)
-        return merged.value, changed_meanwhile(merged.conflicts[0].path) if merged.conflicts else None
+        goal = self._keep(before, wanted)
+        merged = (merge if base.is_in_doubt else merge_apart)(before, goal, known.state)
+        if merged.conflicts:
+            return merged.value, changed_meanwhile(merged.conflicts[0].path)
+        if base.is_read_object:
+            return merged.value, None
+        path = _undone_path(base, before, goal)
+        if path is None and (not base.is_read or same(before, goal)):  # Its unchanged values may be meant as a reset.
+            path = _overruled_path(wanted, merged.value)
+        return merged.value, None if path is None else _unclear(path)
 
     def _change(self, stored: JSON, goal: JSON, size_bytes: int) -> tuple[JSON, list[Operation]]:
         """Return the state that will be stored, and the operations for it."""
@@ -180,6 +196,49 @@ def changed_meanwhile(path: str) -> Conflict:
         reason=Reason.MERGE_CONFLICT,
         metadata={"path": path[:200]},
         advice="Read the state again and repeat your change, or write with `ops.increment` or `ops.append`.",
+    )
+
+
+def _undone_path(base: Base, before: JSON, goal: JSON) -> str | None:
+    """Return a place where a value would undo a write if it is a copy of an earlier state than `before`."""
+    for text, is_saved in base.earlier:
+        for each in merge_apart(before, goal, decode(text)).conflicts:
+            # Reading after a save is how a loop goes on, so there only a return to the saved value counts.
+            if _is_same(each.ours, each.theirs) or not (is_saved or _only_adds(each.base, each.ours)):
+                return each.path
+    return None
+
+
+def _is_same(one: Side, other: Side) -> bool:
+    return one is other if isinstance(one, MissingType) or isinstance(other, MissingType) else same(one, other)
+
+
+def _only_adds(old: Side, new: Side) -> bool:
+    if isinstance(old, dict) and isinstance(new, dict):
+        return all(key in new and _only_adds(value, new[key]) for key, value in old.items())
+    if isinstance(old, list) and isinstance(new, list):
+        return same(old, new[: len(old)])
+    return _is_same(old, new)
+
+
+def _overruled_path(wanted: JSON, merged: JSON, path: str = "") -> str | None:
+    """Return a place where the result lacks a wanted value. Keys that others have added don't count."""
+    if not (isinstance(wanted, dict) and isinstance(merged, dict)):
+        return None if same(wanted, merged) else path
+    for key, value in wanted.items():
+        here = path + pointer(key)
+        if (found := _overruled_path(value, merged[key], here) if key in merged else here) is not None:
+            return found
+    return None
+
+
+def _unclear(path: str) -> Conflict:
+    return Conflict(
+        "no read has returned the saved value, so it is unclear whether it is meant to undo another write to the same "
+        "place. Nothing was written",
+        reason=Reason.MERGE_CONFLICT,
+        metadata={"path": path[:200]},
+        advice="Read the state again, change that very object, and save it. To replace the state, pass `merge=False`.",
     )
 
 

@@ -114,6 +114,7 @@ async def test_save_and_drift_compare_with_the_redacted_state(client, secret):
     await agent.save(state)
     assert await agent.save(state) is await client.agent("a").save(state) is None
     assert await agent.history.drift(state) == []
+    await agent.get_state()
     await client.agent("a").update({"key": "of another writer"})
     await agent.save({**state, "n": 2}, merge=True)
     assert await agent.get_state() == {"key": "of another writer", "by": {MARK: [f"a {MARK}"]}, "n": 2}

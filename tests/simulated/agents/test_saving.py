@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import cast
 
 import pytest
 
 from tallystick import JSON, Agent, Client, Conflict, Invalid, NotFound, Reason, StaleOwner, ops
+from tallystick.agents.seen_states import KEPT_STATES
 from tallystick.testing import SimCluster
 from tallystick_node.cli.agent.edit import _edit
 from tallystick_node.cli.connection import Connection
@@ -202,11 +204,13 @@ BEFORE = {"n": 100, "m": 1, "list": [1, 2, 3]}
 def test_a_save_keeps_the_changes_of_others_or_is_refused(how: str, mine: dict, theirs: dict, after: object) -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         await agent.save(BEFORE)
+        state = await agent.get_state()
+        state.update(mine)
         await client.agent("a").update(theirs)
         await agent.drift({})  # The library's own reads don't count.
         if isinstance(after, dict):
-            await getattr(agent, how)(BEFORE | mine)
-            assert await agent.save(BEFORE | mine) is None
+            await getattr(agent, how)(state)
+            assert await agent.save(state) is None
             assert await agent.get_state() == BEFORE | after
             return
         for _ in range(2):
@@ -216,6 +220,84 @@ def test_a_save_keeps_the_changes_of_others_or_is_refused(how: str, mine: dict, 
         assert await agent.get_state() == BEFORE | theirs
         await agent.save(BEFORE | mine)
         assert await agent.get_state() == BEFORE | mine
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("in_sibling", [False, True])
+@pytest.mark.parametrize(
+    ("source", "reads", "mine", "theirs", "after"),
+    [
+        ("first", 1, {"m": 2}, {"n": 5, "new": 1}, {"m": 2, "n": 5, "new": 1}),
+        ("first", KEPT_STATES - 1, {"m": 2}, {"n": 5}, {"m": 2, "n": 5}),
+        ("first", 1, {"n": 99}, {"n": 99}, None),
+        ("copy of first", 1, {"m": 2}, {"n": 5}, None),
+        ("copy of first", 1, {"m": 2}, {"new": 1}, None),
+        ("copy of first", 1, {"n": 99}, {"n": 5}, None),
+        ("copy of last", 1, {"m": 2}, {"n": 5}, {"m": 2, "n": 5}),
+        ("copy of last", 1, {"list": [1, 2, 3, 4, 5]}, {"list": [1, 2, 3, 4]}, {"list": [1, 2, 3, 4, 5]}),
+    ],
+)
+def test_a_read_in_between_lets_no_save_undo_a_write(
+    source: str, reads: int, mine: dict, theirs: dict, after: dict | None, in_sibling: bool
+) -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await client.agent("a").save(BEFORE)
+        first = last = await agent.get_state()
+        await client.agent("a").update(theirs)
+        for _ in range(reads):
+            last = await (asyncio.create_task(agent.get_state()) if in_sibling else agent.get_state())
+        state = {"first": first, "copy of first": {**first}, "copy of last": {**last}}[source]
+        state.update(mine)
+        with pytest.raises(Conflict) if after is None else nullcontext():
+            await (asyncio.create_task(agent.save(state)) if in_sibling else agent.save(state))
+        assert await agent.get_state() == BEFORE | (after or theirs)
+
+    run(scenario)
+
+
+def test_only_one_of_two_writers_takes_the_same_key() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"job": 1})
+        state = await agent.get_state()
+        await client.agent("a").append(ops.delete("/job"))
+        del state["job"]
+        with pytest.raises(Conflict):
+            await agent.save(state)
+
+    run(scenario)
+
+
+def test_an_object_that_is_no_longer_recognized_is_refused_until_the_next_read() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.update({"n": 0})
+        states = []
+        for _ in range(3 * KEPT_STATES):
+            states.append(await agent.get_state())
+            await agent.append(ops.increment("/n"))
+        await agent.get_state()
+        for _ in range(2):
+            with pytest.raises(Conflict):
+                await agent.save(states[KEPT_STATES])
+        await agent.save(await agent.get_state() | {"n": 0})
+        assert await agent.get_state() == {"n": 0}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("reads", ["never", "before the append", "after the append"])
+@pytest.mark.parametrize("is_constant", [False, True])
+def test_a_repeated_reset_is_never_skipped(reads: str, is_constant: bool) -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save(empty := {"messages": []})
+        if reads == "before the append":
+            await agent.get_state()
+        await agent.append(ops.append("/messages", "private"))
+        if reads == "after the append":
+            await agent.get_state()
+        with pytest.raises(Conflict) as caught:
+            await agent.save(empty if is_constant else {"messages": []})
+        assert (caught.value.reason, caught.value.metadata["path"]) == (Reason.MERGE_CONFLICT, "/messages")
 
     run(scenario)
 
@@ -251,6 +333,9 @@ def test_tasks_that_share_an_object_save_their_own_changes() -> None:
         shared = await agent.get_state()
         await asyncio.gather(*map(add_to_shared, "de"))
         assert await agent.get_state() == {"a": 1, "b": 1, "c": 1, "d": 2, "e": 2}
+        state = await (other := client.agent("a")).get_state()
+        await asyncio.gather(*(other.save({**state, key: 3}) for key in "af"))
+        assert await agent.get_state() == {"a": 3, "b": 1, "c": 1, "d": 2, "e": 2, "f": 3}
 
     run(scenario)
 

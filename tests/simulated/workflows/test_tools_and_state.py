@@ -11,6 +11,7 @@ from tallystick import ops
 from tallystick.integrations._loops.agent_context import snapshot
 from tallystick.integrations._loops.loop import Loop
 from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.runs.current import CURRENT
 from tests.simulated.workflows.harness import simulated
 
 
@@ -36,7 +37,7 @@ async def append(agent, item):
 @tallystick.workflow(strict=True)
 async def shop(agent, how, *, at_once):
     await agent.update({"cart": []})
-    before, loop = snapshot(agent), Loop("bot", ["bot", "", 1])
+    before, loop = snapshot(agent, CURRENT.get()), Loop("bot", ["bot", "", 1])
 
     async def tool(item):
         try:
@@ -50,7 +51,8 @@ async def shop(agent, how, *, at_once):
 
     refusals = await asyncio.gather(*map(call, "ab")) if at_once else [await call(item) for item in "ab"]
     await agent.sleep(10)
-    assert snapshot(agent) == before, "an agent that serves as the dependencies must not count as changed"
+    after = snapshot(agent, CURRENT.get())
+    assert after == before, "an agent that serves as the dependencies must not count as changed"
     return [each for each in refusals if each]
 
 
