@@ -80,7 +80,7 @@ class SeenStates:
         self._add(Seen(text, given, is_read=origin.is_read_object, is_saved=True), [])
 
     def note_refused(self) -> None:
-        """Record a conflict. The calling code is told to read again, so only its next read will count."""
+        """Record a conflict. The calling code has to read again, so only its next read will count."""
         self._refused.add(self._reader())
 
     def origin_of(self, state: object) -> Origin:
