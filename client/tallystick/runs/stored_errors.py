@@ -283,7 +283,7 @@ def _any_error(stored: dict[str, Any], note: str = "", *, keeps_names: bool = Fa
         if link in stored:
             fields[f"__{link}__"] = _any_error(stored[link], keeps_names=keeps_names)
     notes = fields.pop("__notes__", None)  # `add_note` and tracebacks need a list here.
-    if notes := [*(notes if isinstance(notes, list) else ()), *([note] if note else ())]:
+    if notes := [*(notes if type(notes) is list else ()), *([note] if note else ())]:
         fields["__notes__"] = notes
     if keeps_names and find_class(stored["classes"][0], BaseException, script) is None:
         with suppress(Exception):  # Its bases may allow no subclass.
