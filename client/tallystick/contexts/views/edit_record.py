@@ -9,14 +9,16 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Set
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.contexts.views.kinds import showable
 from tallystick.errors import Conflict, Reason, TallystickError
-from tallystick.runs.refusals import refusal
-from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.current import CURRENT
+
+if TYPE_CHECKING:
+    from tallystick.runs.scope import Scope
 
 _PLACES: Final = 1000
 """An edit checks at most this many keys and roots."""
@@ -119,4 +121,8 @@ def changing(root: str, key: str | None, read: Callable[[], object], *, replaces
 def refused(error: TallystickError) -> BaseException:
     """Return what a view raises for this error. A run that an earlier release has begun is held instead."""
     scope = record.scope if (record := RECORD.get()) else CURRENT.get()
-    return refusal(scope, error) if scope else error
+    if scope is None:
+        return error
+    from tallystick.runs.refusals import refusal  # Nodes use the views too, and start faster without the runs.
+
+    return refusal(scope, error)
