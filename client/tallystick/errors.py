@@ -447,10 +447,10 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         Conflict, StatusCode.ABORTED, "Read the status of the run; `tallystick run show` prints it."
     ),
     Reason.RUN_SHARED: ErrorRule(
-        Conflict, StatusCode.ABORTED, "Use `start` for a run of your own, or wait for the run that the metadata name."
+        Conflict, StatusCode.ABORTED, "Use `start` for a run of your own, or wait for the one that is open."
     ),
     Reason.RUN_OUTDATED: ErrorRule(
-        Conflict, StatusCode.ABORTED, "Use `start` for a new run, or `retry` the failed run that the metadata name."
+        Conflict, StatusCode.ABORTED, "Use `start` for a new run, or `retry` the failed one."
     ),
     Reason.RUN_CIRCLE: ErrorRule(
         Conflict, StatusCode.ABORTED, "Start the other run on another agent, or return without waiting for its result."

@@ -42,6 +42,7 @@ CLEANUPS = {
 
 
 async def move(error, cleanup):
+    happened.append("attempt")
     await asyncio.gather(room("reserve"))
     try:
         await ERRORS[error]()
@@ -91,7 +92,7 @@ async def test_a_failed_run_has_stored_its_cleanup(cluster, client, caplog, plac
 @pytest.mark.parametrize("cleanup", CLEANUPS)
 @pytest.mark.parametrize("error", ["own", "wrapped", "timeout"])
 @simulated()
-async def test_the_next_attempt_at_a_step_warns_after_a_cleanup(cluster, client, error, cleanup):
-    run = await failed_run(client, "attempts", error, cleanup)
+async def test_a_step_gets_no_further_attempt_after_a_cleanup(cluster, client, error, cleanup):
+    await failed_run(client, "attempts", error, cleanup)
     assert happened.count("reserve") == 1
-    assert any("has called room after its error" in each for each in (await run.info()).warnings) == (cleanup != "none")
+    assert happened.count("attempt") == (2 if cleanup == "none" else 1)

@@ -291,7 +291,7 @@ class PassOnChanges:
 class RetryRun:
     """Queue a failed run again. `retries` is the number that the caller has seen, so a repetition does nothing.
 
-    A caller that reads this number anew for each repetition identifies its request by `key`.
+    A caller that reads this number again for each repetition identifies its request by `key`.
     """
 
     time_unix_ms: int
