@@ -54,6 +54,9 @@ async def refund_slowly(*, effect_key):
 class DroppedEffects:
     """A subclass has `call(tool, **options)`, which runs an agent that calls this tool once."""
 
+    stops_after_cleanup = True
+    """Whether a tool that has called a step after its error gets no further attempt. If it gets one, the run warns."""
+
     async def call_subagent(self, tool):
         await self.call(tool)
 
@@ -207,15 +210,17 @@ class DroppedEffects:
                     raise ConnectionError  # noqa: B904 - it is a new error, and doesn't wrap the card's
 
         self._attempt(pay)
-        assert (list(world.bank.values()), len(attempts)) == (["transfer"], 2)
+        is_stopped = self.stops_after_cleanup and fallback is pay_in_step
+        assert (list(world.bank.values()), len(attempts)) == (["transfer"], 1 if is_stopped else 2)
 
     @pytest.mark.long(keep=1)
     @pytest.mark.parametrize("is_undone", [True, False])
-    def test_an_attempt_after_a_cleanup_gives_one_warning(self, is_undone):
-        errors = [ConnectionError()]
+    def test_no_attempt_follows_a_cleanup_unnoticed(self, is_undone):
+        errors, attempts = [ConnectionError()], []
 
         async def pay() -> None:
             """Pay, and give the money back after an error."""
+            attempts.append(1)
             await pay_in_step(5)
             try:
                 if errors:
@@ -226,7 +231,10 @@ class DroppedEffects:
                 raise
 
         self._attempt(pay)
-        assert ["If that has undone earlier steps" in each for each in PROGRAM["warnings"]] == [True] * is_undone
+        is_stopped = self.stops_after_cleanup and is_undone
+        assert (list(world.bank.values()), len(attempts)) == ([5, -5] if is_undone else [5], 1 if is_stopped else 2)
+        codes = [each.rpartition(" ")[2] for each in PROGRAM["warnings"]]
+        assert codes == (["[TURN_UNSAVED]"] if is_stopped else ["[STEPS_UNDONE]"] * is_undone)
 
     @pytest.mark.long
     def test_a_call_is_not_made_again_beside_a_fallback_that_has_timed_out(self):

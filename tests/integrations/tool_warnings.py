@@ -123,6 +123,10 @@ class ToolWarnings:
         """Run an agent that calls this tool once, with the framework's own timeout."""
         raise NotImplementedError
 
+    def refused_in_tool(self, reason):
+        """Expect the error with which the framework ends a turn if Tallystick refuses what a tool does."""
+        return refused(reason)
+
     async def check_timeout_keeps_permit(self, endpoints, namespace, as_tool):
         """Real nodes are needed, since the tool's work is on a thread."""
         active, seen = [], []
@@ -159,7 +163,8 @@ class ToolWarnings:
             await self.call(changing(lambda: change(deps)), deps)
 
         change, outcome = CHANGES[kind]
-        with {"refused": refused("CHANGED_DEPENDENCIES"), "held": held("lost_change"), "done": nullcontext()}[outcome]:
+        expected = {"refused": self.refused_in_tool("CHANGED_DEPENDENCIES"), "held": held("lost_change")}
+        with nullcontext() if outcome == "done" else expected[outcome]:
             execute(body)
 
     def test_private_data_that_the_executions_share_may_change(self):

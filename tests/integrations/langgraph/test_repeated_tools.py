@@ -56,6 +56,8 @@ def run_attempts(first, second):
 
 
 class TestDroppedEffects(DroppedEffects):
+    stops_after_cleanup = False
+
     async def call(self, function, **options):
         graph = graph_of(ToolNode([tool(function)]))
         await run_graph(tallystick.current_run().agent, graph, {"messages": [reply_calling(function)]}, **options)

@@ -5,6 +5,7 @@ import pytest
 
 import tallystick
 from tallystick.integrations.openai_agents import run_agent
+from tests.integrations.deploys import is_held
 from tests.integrations.openai_agents.test_durable import calling
 from tests.simulated.workflows.harness import has_status, simulated
 
@@ -26,7 +27,7 @@ async def with_pydantic_ai(tool):
 
 @pytest.mark.parametrize(("old", "new"), [(with_openai, with_pydantic_ai), (with_pydantic_ai, with_openai)])
 @simulated()
-async def test_a_ported_agent_is_refused_until_the_earlier_code_is_back(cluster, client, old, new):
+async def test_a_ported_agent_is_held_until_the_earlier_code_is_back(cluster, client, old, new):
     paid, deployed = [], old
 
     async def pay():
@@ -42,10 +43,11 @@ async def test_a_ported_agent_is_refused_until_the_earlier_code_is_back(cluster,
         await has_status(run, "waiting")
         deployed = new
         (checked,) = await client.check_runs(turn)
-        await has_status(run, "failed")
-        assert "another framework" in str((await run.info()).error)
+        divergence = (await is_held(run)).divergence
+        assert divergence.code == "new_error"
+        assert "another framework" in str(divergence)
         assert "another framework" in checked.problem
-        deployed = old
-        await run.retry()
-        await run.result()
+    deployed = old
+    async with client.worker(turn):
+        await run.result(timeout_s=600)
     assert paid == [old]

@@ -3,10 +3,10 @@
 from contextlib import nullcontext
 
 import pytest
-from agents import Agent, Runner, function_tool, handoff
+from agents import Agent, Runner, UserError, function_tool, handoff
 
 from tests.integrations.dropped_effects import DroppedEffects
-from tests.integrations.loop_checks import PROGRAM, execute, held
+from tests.integrations.loop_checks import execute, held, refused
 from tests.integrations.openai_agents.test_durable import answer, bot, calling, scripted
 from tests.integrations.tool_warnings import ToolWarnings
 
@@ -18,6 +18,10 @@ class TestWarnings(ToolWarnings, DroppedEffects):
         bot = Agent(name="bot", model=calling(tool.__name__), tools=[function_tool(tool, timeout=timeout_s)])
         await answer(bot, context=context, **options)
 
+    def refused_in_tool(self, reason):
+        """The SDK wraps each error of a tool."""
+        return pytest.raises(UserError, check=lambda error: error.__cause__.reason == reason)
+
 
 @pytest.mark.parametrize("flights", [[1, 1], [1, 2]])
 def test_a_replay_is_held_if_a_handoff_gives_the_context_other_values(flights):
@@ -28,13 +32,13 @@ def test_a_replay_is_held_if_a_handoff_gives_the_context_other_values(flights):
         execute(lambda _: answer(desk, context=[]))
 
 
-def test_a_run_warns_if_it_calls_the_runner_directly():
+def test_a_direct_call_of_the_runner_is_refused():
     async def body(_agent):
         await answer(bot())
         await Runner.run(bot(), "go")
 
-    execute(body)
-    assert ["Call its agent with run_agent" in each for each in PROGRAM["warnings"]] == [True]
+    with refused("NOT_RECORDED"):
+        execute(body)
 
 
 @pytest.mark.parametrize("is_approved", [True, False])

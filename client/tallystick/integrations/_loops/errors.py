@@ -49,6 +49,6 @@ def check_own_reply(name: str, stored: dict[str, JSON], *, is_openai: bool) -> N
     if ("output" in stored) != is_openai:
         raise Invalid(
             f"agent {name!r} has begun its turn in this run with another framework, whose stored replies it can't "
-            "use. Retry the run with the earlier code, and give the new workflow another name",
+            "use. Finish the run with the earlier code, and give the new workflow another name",
             metadata={"loop": name},
         )
