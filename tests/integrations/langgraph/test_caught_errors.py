@@ -185,6 +185,11 @@ def test_each_attempt_of_a_loop_keeps_its_outcome(callee, declines):
             await invoice()
         interrupt("Ship?")
 
+    if callee == "tool with_task":  # Each call of the tool begins a new task, which would pay with a new key.
+        with refused("EFFECT_IN_DOUBT"):
+            run(checkout)
+        assert made == ["declined"]
+        return
     run(checkout, answers=[True])
     assert [*dict.fromkeys(made[declines:])] == ["card" if declines == 2 else "invoice"]
     assert made[:declines] == ["declined"] * declines

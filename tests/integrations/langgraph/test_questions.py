@@ -39,7 +39,7 @@ def open_values(client):
 
 def answer(client, value):
     (question,) = client.questions()
-    client.answer(question.id, value)
+    client.answer(question, value)
 
 
 @pytest.mark.long

@@ -37,7 +37,7 @@ def test_later_turns_keep_their_histories(texts):
         await agent.sleep(60)
         return second, await say(agent, "third")
 
-    assert execute(body) == [[*texts, "second"], [*texts, "second", "third"]]
+    assert execute(body) == ([*texts, "second"], [*texts, "second", "third"])
 
 
 def test_a_replay_that_cancels_a_turn_which_had_finished_is_held():
