@@ -1,6 +1,7 @@
 """The attempts and the timeout of a model's request, and the names in approvals."""
 
 import asyncio
+from contextlib import suppress
 
 import agents
 import pytest
@@ -119,3 +120,23 @@ def test_an_approval_names_the_namespace_of_its_tool():
         return (await run_agent(bot, "go")).final_output
 
     assert (execute(body, [True]), PROGRAM["question"]["tool"]) == ("ok", "drafts.look")
+
+
+@pytest.mark.parametrize("setting", ["extra_body", "extra_args"])
+@pytest.mark.parametrize(("approval", "requests"), [("never", 1), ("always", 2)])
+def test_a_hosted_tool_in_the_settings_counts_too(setting, approval, requests):
+    settings = ModelSettings(**{setting: {"tools": [{"type": "mcp", "require_approval": approval}]}})
+    with suppress(ConnectionError):
+        execute(turn(model := Provider(ConnectionError(), OK), settings=settings))
+    assert model.requests == requests
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_no_model_can_repeat_such_a_request_of_its_subagent(retries):
+    hosted = agents.HostedMCPTool({"type": "mcp", "server_label": "bank", "require_approval": "never"})
+    payer = Agent("payer", model=(inner := Provider(ConnectionError(), OK)), tools=[hosted])
+    outer = Provider(*([function_call("pay", {"input": "go"}, call_id=each)] for each in "ab"), OK)
+    bot = Agent("bot", model=outer, tools=[payer.as_tool("pay", "Pays.")])
+    with held("hosted_call") if retries else pytest.raises(agents.UserError):
+        execute(lambda _agent: run_agent(bot, "go"), retries=retries)
+    assert (outer.requests, inner.requests) == (1, 1)

@@ -1,5 +1,7 @@
 """A request for which the provider may call a hosted MCP tool isn't sent twice without a decision."""
 
+from contextlib import suppress
+
 import pytest
 from pydantic_ai import Agent, MCPServerTool, ModelHTTPError, capabilities
 from pydantic_ai.models.fallback import FallbackModel
@@ -61,3 +63,24 @@ def test_a_fallback_model_is_refused_before_its_request():
     with refused("AGENT_NOT_DURABLE"):
         execute(turn(FallbackModel(model := Provider(None), Provider())))
     assert model.requests == 0
+
+
+@pytest.mark.parametrize(
+    ("settings", "requests"),
+    [
+        ({"openai_native_tools": [{"type": "mcp"}]}, 1),
+        ({"extra_body": {"tools": [{"type": "mcp"}]}}, 1),
+        ({"extra_body": {"mcp_servers": [{"type": "url"}]}}, 1),
+        ({"openai_native_tools": [{"type": "web_search"}]}, 2),
+    ],
+)
+def test_a_hosted_tool_in_the_settings_counts_too(settings, requests):
+    model = Provider(None, last("a", "ok"))
+    bot = Agent(model, name="bot", model_settings=settings, capabilities=[TallystickDurability(stream=False)])
+
+    async def body(_agent):
+        with suppress(ModelHTTPError):
+            await bot.run("go")
+
+    execute(body)
+    assert model.requests == requests

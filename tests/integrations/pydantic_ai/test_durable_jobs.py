@@ -41,6 +41,8 @@ class Jobs(WrapperModel):
         self.requests += 1
         if (given := self.replies[self.requests - 1]) is None:
             raise ModelHTTPError(500, "test")
+        if isinstance(given, Exception):
+            raise given
         return given
 
     @asynccontextmanager
@@ -147,3 +149,62 @@ def test_the_pause_of_the_frameworks_own_attempts_is_replayed_and_retried(retrie
         return (await bot.run("hi")).output
 
     assert (execute(body, retries=retries), model.requests) == ("One", 2 + retries)
+
+
+@pytest.mark.parametrize("options", [{"stream": False}, {"model_calls": {"attempts": 1}}], ids=str)
+def test_a_poll_outlasts_an_outage(options):
+    bot = bot_of(model := Jobs(reply("a"), *[None] * 9, last("a", "One")), **options)
+
+    async def body(_agent):
+        return (await bot.run("hi")).output
+
+    assert (execute(body), model.requests, model.cancelled) == ("One", 11, [])
+
+
+def test_a_poll_that_is_rejected_fails_at_once():
+    bot = bot_of(model := Jobs(reply("a"), ModelHTTPError(404, "test")), stream=False)
+    with pytest.raises(ModelHTTPError):
+        execute(lambda _agent: bot.run("hi"))
+    assert model.requests == 2
+
+
+def test_under_a_time_limit_a_poll_gets_the_usual_attempts():
+    bot = bot_of(model := Jobs(reply("a"), *[None] * 30, last("a", "Late")), stream=False)
+
+    async def body(_agent):
+        with pytest.raises((RunTimedOut, ModelAPIError)):
+            await bot.run("hi", timeout=200)
+
+    execute(body)
+    assert (model.requests, model.cancelled) == (6, ["a"])
+
+
+class BrokenStream(CompletedStreamedResponse):
+    async def __aiter__(self):
+        self.state = self.response.state
+        async for event in super().__aiter__():
+            yield event
+        raise ModelAPIError("test", "connection lost") from ConnectionError()
+
+
+class BreakingJobs(Jobs):
+    """Its first stream breaks after its events."""
+
+    @asynccontextmanager
+    async def request_stream(self, messages, _settings, parameters, _context=None):
+        self.polled = getattr(messages[-1], "provider_response_id", None)
+        kind = CompletedStreamedResponse if self.requests else BrokenStream
+        yield kind(await self.request(), model_request_parameters=parameters, replay_events=True)
+
+
+@pytest.mark.parametrize(
+    ("text", "state", "polled"), [("", "suspended", "a"), ("One", "suspended", "a"), ("One", "incomplete", None)]
+)
+def test_a_job_whose_stream_breaks_is_polled(text, state, polled):
+    bot = bot_of(model := BreakingJobs(reply("a", text, state=state), last("a", "One two")))
+
+    async def body(_agent):
+        return (await bot.run("hi")).output
+
+    assert (execute(body), model.requests, model.polled) == ("One two", 2, polled)
+    assert ("".join(PROGRAM["output"]), PROGRAM["usage"]["dollars"]) == ("One two", 7)

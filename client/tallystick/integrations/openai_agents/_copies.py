@@ -26,6 +26,7 @@ from agents.tool import (
 )
 from agents.tool_context import ToolContext
 from agents.usage import Usage, deserialize_usage, serialize_usage
+from openai import APIError
 from openai.types.responses import Response, ResponseCompletedEvent
 from pydantic import BaseModel, TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -49,14 +50,15 @@ from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
+from tallystick.integrations.openai_agents._prices import check_listed, listed_dollars
 from tallystick.integrations.openai_agents._refusals import check_agent, check_tool
-from tallystick.integrations.openai_agents._requests import Request, as_given, with_timeout_in_step
+from tallystick.integrations.openai_agents._requests import Request, as_given, may_have_acted, with_timeout_in_step
 from tallystick.runs.current import CURRENT
-from tallystick.runs.http_errors import TRANSIENT_EVENTS
+from tallystick.runs.http_errors import TRANSIENT_EVENTS, is_transient
 from tallystick.runs.json_conversion import Types
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
-from tallystick.runs.retry import mark_futile
+from tallystick.runs.retry import mark_final, mark_futile
 from tallystick.runs.scope import Scope
 from tallystick.workflows.values import Suspended
 
@@ -278,7 +280,12 @@ class DurableCopies:
                     elif event.type == "response.completed":
                         response = event.response
             except agents.ModelBehaviorError as error:
-                raise error from _transient_cause(last) or error.__cause__
+                error.__cause__ = _transient_cause(last) or error.__cause__
+                _mark_if_permanent(error, _error_code(last))
+                raise
+            except APIError as error:
+                _mark_if_permanent(error, error.code)
+                raise
             if response is None:
                 kind = last.type if last else "no event"
                 problem = f"the model's stream ended with {kind}, and has no complete response"
@@ -288,6 +295,7 @@ class DurableCopies:
                 if call.settings.include_usage:
                     raise unfinished_stream(model.model, "leave out include_usage, or use run_agent", "its usage")
                 warn_once(_UNCHECKED_STREAM, code=WarningCode.OUTPUT_UNCHECKED)
+            call.service_tier = getattr(response, "service_tier", None) or call.service_tier
             usage = deserialize_usage({"requests": 1, **(response.usage.model_dump() if response.usage else {})})
             reply = ModelResponse(response.output or items, usage, response.id)
             if hasattr(reply, "end_turn"):  # Newer SDKs let a model go on after a message.
@@ -314,6 +322,8 @@ class DurableCopies:
 
         async def attempt() -> object:
             name = str(getattr(model, "model", type(model).__name__))
+            if self.options.price == "listed":
+                check_listed(name)
             if call.may_act:
                 await self.loop.note_request(label, place)
             try:
@@ -324,7 +334,8 @@ class DurableCopies:
                 if any(each in error.message for each in _AT_TOKEN_LIMIT):
                     mark_futile(error)
                 raise
-            self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens, cache=_cache(reply.usage))
+            listed = partial(listed_dollars, name, reply, cache := _cache(reply.usage), call.service_tier)
+            self.options.report(name, reply.usage.input_tokens, reply.usage.output_tokens, cache=cache, listed=listed)
             output = [each.to_dict(mode="json", warnings=False) for each in reply.output]
             self._keep_if_final(output)  # If it has used up a budget, the cancel comes before the SDK gets it.
             more = {name: value for name in _REPLY_FIELDS if (value := getattr(reply, name, None)) is not None}
@@ -333,7 +344,8 @@ class DurableCopies:
         if not self._replies:
             await self._keep_input_blocked()
         retry = replace(self.options.model, attempts=1) if call.may_act else self.options.model
-        stored = await self.loop.call(label, place, attempt, retry)
+        with call.marking_errors():
+            stored = await self.loop.call(label, place, attempt, retry)
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])
@@ -399,6 +411,9 @@ class DurableCopies:
             failed += 1
             if refusal := refusal_in(error):
                 raise refusal
+            if may_have_acted(error):  # The model would ask its subagent again.
+                mark_final(error)
+                raise error
             if retry.pause_s(error, failed, Random(0)) is not None:
                 raise error
             output = await maybe_invoke_function_tool_failure_error_function(
@@ -675,12 +690,21 @@ def _cache(usage: object) -> tuple[int, int]:
     return getattr(details, "cached_tokens", 0) or 0, getattr(details, "cache_write_tokens", 0) or 0
 
 
+def _error_code(event: Any) -> object:
+    return getattr(event.response.error if getattr(event, "type", "") == "response.failed" else event, "code", None)
+
+
+def _mark_if_permanent(error: Exception, code: object) -> None:
+    """An error within a stream has no HTTP status, so its code decides. A gateway may send a status as that code."""
+    if isinstance(code, str) and code.isidentifier() and not is_transient(error):
+        mark_futile(error)
+
+
 def _transient_cause(last: Any) -> ConnectionError | None:
     """Return a cause that makes the error of a stream with this last event transient, if a later one may succeed."""
     kind = getattr(last, "type", "")
     if kind in ("error", "response.error", "response.failed"):
-        error = last.response.error if kind == "response.failed" else last
-        is_outage = getattr(error, "code", None) in TRANSIENT_EVENTS
+        is_outage = _error_code(last) in TRANSIENT_EVENTS
     else:
         is_outage = kind not in ("response.completed", "response.incomplete")
     return ConnectionError("the provider hasn't finished its stream") if is_outage else None

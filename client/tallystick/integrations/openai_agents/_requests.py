@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Any, Final
 
 import agents
 from agents import ModelSettings
 
+from tallystick.integrations._loops.hosted_tools import hosted_servers
+
 _TIMEOUT: Final = "tallystick_timeout_s"
+_MAY_HAVE_ACTED: Final = "tallystick_may_have_acted"
 _PARAMETERS: Final = ("system_instructions", "input", "model_settings", "tools")
 
 
@@ -41,8 +44,22 @@ class Request:
         self.settings: Final = as_given(hidden)
         self.args: list[Any] = [self.settings if each is hidden else each for each in args]
         self.kwargs: dict[str, Any] = {key: self.settings if each is hidden else each for key, each in kwargs.items()}
-        self.may_act: Final = _may_act(given["tools"], given["input"])
+        raw = self.settings.extra_body, self.settings.extra_args, (self.settings.extra_args or {}).get("extra_body")
+        tiers = (each.get("service_tier") for each in raw if isinstance(each, Mapping))
+        self.service_tier: object = next(filter(None, tiers), None)
+        """The tier that was asked for, until a stream names the one that has served it. Only streams report that."""
+        self.may_act: Final = _may_act(given["tools"], given["input"], hosted_servers(*raw))
         """The provider may call a hosted MCP tool for this request, and takes no key that would stop a second call."""
+
+    @contextmanager
+    def marking_errors(self) -> Iterator[None]:
+        """Let `may_have_acted` recognise the error of this request. Use it around the step, so that a replay does."""
+        try:
+            yield
+        except Exception as error:
+            if self.may_act:
+                vars(error)[_MAY_HAVE_ACTED] = True
+            raise
 
     @asynccontextmanager
     async def timed(self) -> AsyncIterator[None]:
@@ -56,8 +73,20 @@ class Request:
             raise agents.ModelTimeoutError(timeout_s) from error
 
 
-def _may_act(tools: list[agents.Tool], prompt: str | list[Any]) -> bool:
-    hosted = (each.tool_config for each in tools if isinstance(each, agents.HostedMCPTool))
+def may_have_acted(error: BaseException | None) -> bool:
+    """Return whether an error comes from a request that may have called a hosted tool. A tool may have wrapped it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if _MAY_HAVE_ACTED in vars(error):
+            return True
+        seen.add(id(error))
+        error = error.__cause__
+    return False
+
+
+def _may_act(tools: list[agents.Tool], prompt: str | list[Any], in_settings: list[Mapping[str, Any]]) -> bool:
+    hosted: list[Mapping[str, object]] = [each.tool_config for each in tools if isinstance(each, agents.HostedMCPTool)]
+    hosted += in_settings
     items = [each for each in prompt if isinstance(each, dict)] if isinstance(prompt, list) else []
     approved = {each.get("approval_request_id") for each in items if each.get("approve")}
     made = {each.get("approval_request_id") for each in items if each.get("type") == "mcp_call"}

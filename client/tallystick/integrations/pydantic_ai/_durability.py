@@ -13,6 +13,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
+from random import Random
 from typing import Any, Final, cast
 from weakref import WeakSet
 
@@ -63,6 +64,7 @@ from tallystick.integrations._loops.cut_calls import has_model_budget
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import check_own_reply, is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
+from tallystick.integrations._loops.hosted_tools import hosted_servers
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
 from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
 from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
@@ -91,6 +93,7 @@ from tallystick.integrations.pydantic_ai._unused_replies import (
     counted_if_cut,
     is_pending,
     metered,
+    reply_or_job,
 )
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
@@ -98,7 +101,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.refusals import refuse
 from tallystick.runs.retries.failed_calls import forget_behind_result
-from tallystick.runs.retry import mark_futile
+from tallystick.runs.retry import RetryPolicy, mark_futile
 from tallystick.runs.scope import Scope
 from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.execution import Execution, execution_of
@@ -116,6 +119,18 @@ _FAILED_KINDS: Final = ("model_retry", "validation_error")
 """The outcomes of a tool that count toward its `retries`. If they end the turn, the run's retry calls it again."""
 _USAGE: Final = TypeAdapter(RunUsage)
 _REORDERED: Final[WeakSet[object]] = WeakSet()
+_POLL_ATTEMPTS: Final = 2000
+"""With the default pauses, these last for about a day, which is as long as a batch may take."""
+
+
+@dataclass(frozen=True)
+class _PollRetries(RetryPolicy):
+    """A poll only reads, and its failure would cancel the job. So it outlasts an outage, whatever `usual` allows."""
+
+    usual: RetryPolicy = field(default_factory=RetryPolicy)
+
+    def pause_s(self, error: Exception, attempt: int, rng: Random) -> float | None:
+        return super().pause_s(error, attempt, rng) if is_outage(error) else self.usual.pause_s(error, attempt, rng)
 
 
 @dataclass
@@ -527,6 +542,13 @@ class _Step:
 
         spent, was_begun = None, is_tool and loop.has_begun(label, place)
         sent = params.messages if isinstance(kind, durable.ModelRequestId) else ()
+        running = _RUNNING.get()
+        is_poll = bool(sent and running and running.is_polling)
+        if is_poll and running and not running.has_time_limit:  # A long pause would start that clock again.
+            attempts = max(_POLL_ATTEMPTS, retry.attempts)
+            retry = _PollRetries(
+                attempts, backoff=retry.backoff, timeout_s=retry.timeout_s, limit=retry.limit, usual=retry
+            )
         if acts_at := await _hosted_place(loop, label, params) if sent else None:
             retry = replace(retry, attempts=1)  # The provider's SDK has its own attempts.
             params = replace(params, model_settings={**(params.model_settings or {}), "max_retries": 0})
@@ -552,6 +574,8 @@ class _Step:
                     _threads(params, has_limit=retry.limit is not None),
                 ):
                     work = self.operation.handler(params)
+                    if sent and not is_poll:
+                        work = reply_or_job(work)
                     result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
                     if isinstance(kind, durable.ModelRequestId) and (own := _RUNNING.get()) and own.streams:
                         check_finished(getattr(result, "response", result), ctx.model)
@@ -626,15 +650,23 @@ async def _hosted_place(loop: Loop, label: str, params: Any) -> JSON:
     is_poll = running and running.is_polling
     if running:
         running.is_suspended = running.is_polling = False
-    if is_poll or not any(isinstance(each, MCPServerTool) for each in params.model_request_parameters.native_tools):
+    is_native = any(isinstance(each, MCPServerTool) for each in params.model_request_parameters.native_tools)
+    if is_poll or not (is_native or _has_hosted_settings(ctx.model, params.model_settings or {})):
         return None
     if isinstance(_unwrapped(ctx.model), FallbackModel) and not loop.replays_outcome(label, ctx.run_step):
         remedy = "Its next model could call that server's tools again, so use the capability ModelFallback"
         await refuse(
-            cast("Scope", CURRENT.get()), unsupported(loop.name, "an MCPServerTool in a FallbackModel", remedy)
+            cast("Scope", CURRENT.get()), unsupported(loop.name, "a hosted MCP tool in a FallbackModel", remedy)
         )
     replies = running.replies[ctx.run_step] if running else 0
     return [ctx.run_step, replies] if replies else cast("int", ctx.run_step)
+
+
+def _has_hosted_settings(model: Any, given: Mapping[str, Any]) -> bool:
+    if isinstance(inner := _unwrapped(model), FallbackModel):
+        return any(_has_hosted_settings(each, given) for each in inner.models)
+    settings = {**(model.settings or {}), **given}
+    return bool(hosted_servers({"tools": settings.get("openai_native_tools")}, settings.get("extra_body")))
 
 
 @contextmanager

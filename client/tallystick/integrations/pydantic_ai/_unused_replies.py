@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Final
 
@@ -18,17 +19,35 @@ from pydantic_ai.usage import RequestUsage
 from tallystick._util.context_variables import setting
 from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
+from tallystick.integrations._loops.errors import is_outage
 from tallystick.integrations._loops.options import LoopOptions
 from tallystick.runs.pitfalls import warn_once
 
-_USED: Final[ContextVar[PartialUsage | None]] = ContextVar("tallystick_pydantic_ai_stream", default=None)
+
+@dataclass
+class _Streamed(PartialUsage):
+    job: ModelResponse | None = None
+    """What the stream had when it ended, if the provider continues that reply in a job which can be polled."""
+
+
+_USED: Final[ContextVar[_Streamed | None]] = ContextVar("tallystick_pydantic_ai_stream", default=None)
 
 
 @contextmanager
 def counted_if_cut(model: str, options: LoopOptions) -> Iterator[None]:
     """Count the model call in the block if it is cut off."""
-    with setting(_USED, used := PartialUsage(model)), used.counted_if_cut(options):
+    with setting(_USED, used := _Streamed(model)), used.counted_if_cut(options):
         yield
+
+
+async def reply_or_job(request: Awaitable[Any]) -> Any:
+    """Let Pydantic AI poll a job whose stream has broken. Another attempt would submit it again."""
+    try:
+        return await request
+    except ModelAPIError as error:
+        if (used := _USED.get()) and used.job and is_outage(error):
+            return used.job
+        raise
 
 
 def check_finished(reply: ModelResponse, model: object) -> None:
@@ -90,7 +109,7 @@ def metered(model: Model) -> Model | None:
 class _MeteredModel(WrapperModel):
     """Reads the usage of a stream. Neither its events nor its error give access to that."""
 
-    def __init__(self, wrapped: Model, used: PartialUsage) -> None:
+    def __init__(self, wrapped: Model, used: _Streamed) -> None:
         super().__init__(wrapped)
         self._used = used
 
@@ -104,3 +123,5 @@ class _MeteredModel(WrapperModel):
                 used.model, used.is_accepted = stream.model_name, True
                 used.input_tokens, used.output_tokens = stream.usage.input_tokens, stream.usage.output_tokens
                 used.cache = stream.usage.cache_read_tokens, stream.usage.cache_write_tokens
+                if stream.state == "suspended" and self.continuation_delay(reply := stream.get()) is not None:
+                    used.job = reply
