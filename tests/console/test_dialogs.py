@@ -156,6 +156,24 @@ def test_an_action_that_comes_too_late_says_so(tab, client):
     assert len(list(client.questions())) == 2
 
 
+@tallystick.workflow
+def asks_briefly(agent):
+    return agent.ask("Now?", timeout_s=0.05)
+
+
+@pytest.mark.long
+def test_the_dialog_says_that_a_retry_uses_a_late_answer(tab, client):
+    agent = client.agent("late")
+    handle = agent.start(asks_briefly)
+    with client.worker(asks_briefly):
+        until_sync(lambda: handle.status() == "failed")
+        dialog = begin(show(tab, agent), "Answer late")
+        expect(dialog).to_contain_text(re.compile(r"expired at \d{4}-.*a retry asks again and uses your answer"))
+        finish(dialog, "Yes")
+        handle.retry()
+        assert handle.result(timeout_s=DEADLINE_S) is True
+
+
 wordings = []
 
 

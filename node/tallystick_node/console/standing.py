@@ -31,11 +31,12 @@ class Standing(NamedTuple):
         """A sentence for the person who is asked, or ""."""
         if self.status == "cancelling":
             return "Its run is being cancelled."
+        until = formats.clock(self.deadline) if self.deadline else ""
         if self.status == "failed":
-            return "Its run has failed, and continues only if you retry it."
-        if self.deadline is None:
+            when = f"It expired at {until}. " if self.has_expired else f"Answer by {until}. " if until else ""
+            return f"{when}Its run has failed, and continues only if you retry it."
+        if not until:
             return ""
-        until = formats.clock(self.deadline)
         return (
             f"It expired at {until}, so its run no longer waits for it." if self.has_expired else f"Answer by {until}."
         )

@@ -21,6 +21,7 @@ from tallystick_node.console.widgets import JsonValue, muted, text
 
 _CAUSE: Final = "console:answer"
 
+_LATE: Final = "If this timeout has failed the run, a retry asks again and uses your answer, although it is late."
 _KEEP: Final = "Keep: use the stored result, and make no new call."
 _DECISIONS: Final = {
     "changed_arguments": {"keep": _KEEP, "repeat": "Repeat: make the new call too, which can repeat an effect."},
@@ -64,7 +65,9 @@ async def answer(question: Question, dialog: ActionDialog) -> str:
     if has_form:
         value = draw_form(dialog, schema)
         choices = choices if isinstance(schema, dict) and YES_AND_NO in schema else {}
-    promise = "" if standing.status == "failed" else "The agent continues with your answer."
+    promise = "The agent continues with your answer."
+    if standing.status == "failed":
+        promise = _LATE if standing.has_expired else ""
     muted(" ".join(filter(None, (standing.words, promise, "An answer cannot be taken back."))))
     await dialog.ask({**choices, "Send answer": lambda: send(value())} if has_form else choices)
     return f"Answered {question.agent}."
