@@ -174,6 +174,36 @@ def test_the_dialog_says_that_a_retry_uses_a_late_answer(tab, client):
         assert handle.result(timeout_s=DEADLINE_S) is True
 
 
+class Letter(pydantic.BaseModel):
+    body: str = "Dear Ann,\n\nThanks."
+    copies: int = 2
+    notify: bool = True
+    room: Room = Room.DOUBLE
+    sender: str | None = "Bob"
+    tags: list[str] = []
+
+
+@tallystick.workflow
+def asks_for_letter(agent):
+    return agent.ask("Send it?", response_schema=Letter)
+
+
+@pytest.mark.long
+def test_a_form_shows_the_defaults_and_sends_what_was_changed(tab, client):
+    agent = client.agent("clerk")
+    handle = agent.start(asks_for_letter)
+    with client.worker(asks_for_letter):
+        dialog = begin(show(tab, agent), "Answer clerk")
+        for name, shown in {"body": Letter().body, "copies": "2", "sender": "Bob", "tags": "[]"}.items():
+            expect(dialog.get_by_role("textbox", name=name)).to_have_value(shown)
+        for choice in ("Yes", "double"):
+            expect(dialog.get_by_role("radio", name=choice)).to_be_checked()
+        dialog.get_by_role("textbox", name="sender").fill("")
+        dialog.get_by_role("radio", name="single").click()
+        finish(dialog, "Send answer")
+        assert handle.result(timeout_s=DEADLINE_S) == {"room": "single", "sender": None}
+
+
 wordings = []
 
 

@@ -12,6 +12,8 @@ from typing import Any, Final, cast
 from jsonschema_rs import Draft202012Validator, RegexOptions
 
 from tallystick import JSON
+from tallystick.history.diff import same
+from tallystick.json_text import to_text
 from tallystick_node.console import formats, limits
 from tallystick_node.console.actions.dialog import ActionDialog
 from tallystick_node.console.actions.refusal import NotSent, parse
@@ -83,7 +85,7 @@ def draw_form(dialog: ActionDialog, response_schema: JSON) -> Callable[[], JSON]
         fields = {name: _Field(dialog, name, members[name], schema) for name in names}
 
         def read() -> JSON:
-            return {name: each.read() for name, each in fields.items() if name in needed or not each.is_empty()}
+            return {name: each.read() for name, each in fields.items() if name in needed or each.is_changed()}
     else:
         read = _Field(dialog, "", schema, schema).read
     if kind in (Kind.FIELDS, Kind.JSON):
@@ -103,21 +105,39 @@ class _Field:
             schema = {**_resolved(options[0], root), **{key: schema[key] for key in schema.keys() - {"anyOf"}}}
         self._name, self._form, self._is_confirmed = name, form_for(schema), False
         self._choices = (True, False) if self._form.kind is Kind.YES_NO else self._form.choices
-        label = formats.line(name or "Answer") + " (optional)" * bool(name and name not in root.get("required", ()))
+        self._default = self._shown_default(schema.get("default"))
+        is_optional = bool(name) and name not in root.get("required", ()) and self._default is None
+        label = formats.line(name or "Answer") + " (optional)" * is_optional
+        typed = self._default if isinstance(self._default, str) else ""
         if self._choices:
             if name:
                 text(label)
-            self._input: Any = dialog.options(label, _labels(self._choices))
+            chosen = self._default if isinstance(self._default, int) else None
+            self._input: Any = dialog.options(label, _labels(self._choices), chosen)
         elif self._form.kind is Kind.TEXT:
             example = _EXAMPLES.get(str(schema.get("format")))
-            rows = 1 if "format" in schema else 2 if name else 4
-            self._input = dialog.field(f"{label}, such as {example}" if example else label, rows=rows)
+            rows = 1 if "format" in schema else min(max(2 if name else 4, typed.count("\n") + 1), 8)
+            self._input = dialog.field(f"{label}, such as {example}" if example else label, typed, rows=rows)
         elif schema.get("type") in ("integer", "number"):
-            self._input = dialog.field(f"{label}, a number")
+            self._input = dialog.field(f"{label}, a number", typed)
         else:
-            self._input = dialog.field(f"{label} as JSON", rows=6, mono=True)
+            self._input = dialog.field(f"{label} as JSON", typed, rows=6, mono=True)
         if name and isinstance(description := schema.get("description"), str):
             text(description).classes("ts-small ts-muted")
+
+    def _shown_default(self, default: JSON) -> int | str | None:
+        """Return the index of the default's choice, or its text; None if the input begins empty."""
+        if default is None:
+            return None
+        if self._choices:
+            return next((index for index, each in enumerate(self._choices) if same(each, default)), None)
+        if self._form.kind is Kind.TEXT:
+            return default if isinstance(default, str) and default.strip() else None
+        return to_text(default).strip()
+
+    def is_changed(self) -> bool:
+        """An optional member that is unchanged is left out, so that the asking code applies its own default."""
+        return not self.is_empty() if self._default is None else self._input.value != self._default
 
     def is_empty(self) -> bool:
         return self._input.value is None or not str(self._input.value).strip()
