@@ -116,6 +116,9 @@ def test_output_results_and_tracebacks_are_whole_and_in_order(tab, client, endpo
     expect(output).to_have_text(re.compile(r"^1\s+2\s+3\s+x{11000}\{"))
     lane = run.get_by_role("listitem").filter(has_text="emits_around")
     tab.screenshots("long-run")
+    for count in (1, 0):
+        lane.get_by_text("emits_around").click()
+        expect(lane.locator("details[open]")).to_have_count(count)
     lane.locator("summary").click()
     show_all(lane)
     expect(lane.get_by_text("and its end.")).to_be_visible()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Final
 
 from nicegui import ui
 
@@ -35,6 +36,13 @@ from tallystick_node.console.widgets import (
     text,
 )
 from tallystick_node.console.workflows import Details, follow_output, read_details, status_of
+
+_UNFOLD: Final = """(event) => {
+    const lines = [...event.target.closest('[role=listitem]').querySelectorAll('details')];
+    const open = lines.some((each) => !each.open);
+    lines.forEach((each) => { each.open = open });
+}"""
+"""Unfolds all lines of a step, or folds them again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +269,9 @@ class RunCard:
     def _draw_lane(self, lane: Lane) -> None:
         with ui.element().classes("ts-lane"):
             with ui.element().classes("ts-row"):
-                (link(lane.title, lane.path) if lane.path else text(lane.title)).classes("text-weight-medium")
+                name = (link(lane.title, lane.path) if lane.path else text(lane.title)).classes("text-weight-medium")
+                if not lane.path and (lane.preview or lane.error or lane.value):
+                    name.classes("cursor-pointer").on("click", js_handler=_UNFOLD)
                 if lane.status != "done":
                     tag(lane.status, TONES.get(lane.status, ""))
             with ui.element().classes("ts-track").props("aria-hidden=true"):
