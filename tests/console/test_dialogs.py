@@ -230,6 +230,7 @@ def test_a_hold_shows_both_calls_and_is_decided_for_one_run_or_for_all(tab, clie
         until_sync(lambda: all(each.info().is_held for each in handles))
         dialog = begin(show(tab, agents[0]), "Answer a")
         expect(dialog.locator(".ts-pair > *")).to_contain_text(["has calledpay_worded(note", "callspay_worded(note"])
+        expect(dialog).to_contain_text("only as digests")
         expect(dialog.get_by_text(handles[0].info().divergence.remedy, exact=True)).to_be_visible()
         expect(dialog.get_by_role("radiogroup", name="Decision").get_by_role("radio")).to_have_count(2)
         refuses(dialog, "Decide", "Choose")

@@ -134,6 +134,11 @@ def _draw_divergence(found: Divergence) -> None:
                 with ui.element().classes("ts-quote"):
                     muted(side).classes("ts-small")
                     text(f"{call}({arguments})" if call else "nothing more", mono=True)
+        if found.arguments:
+            muted(
+                "Arguments are stored only as digests, so look for the values in the change of your code, or in the "
+                "steps on the run's page if its worker ran with --previews."
+            )
     text(found.message.removesuffix(found.remedy).strip())
     if found.remedy:
         text(found.remedy, mono=True).classes("ts-quote")
