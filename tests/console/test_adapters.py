@@ -80,11 +80,17 @@ def test_a_graph_pauses_between_two_nodes_from_its_agent_and_from_its_thread(tab
             assert (events, events[-1]) == (paused, "ended")
             finish(dialog, "Resume")
         wanted.clear()
+        for action in ("Edit state", "Roll back"):
+            dialog = begin(show(tab, thread, seq=1), action)
+            expect(dialog.get_by_role("alert")).to_contain_text("An open run of ann")
+            finish(dialog, "Close")
         dialog = begin(show(tab, agent), "Answer ann")
         dialog.get_by_role("textbox").fill('"go"')
         finish(dialog, "Send answer")
         assert handle.result(timeout_s=DEADLINE_S) == {"laps": events.count("begun")}
     expect(begin(show(tab, thread), "Pause").get_by_role("alert")).to_contain_text("Pause the agent that runs")
+    finish(dialog, "Close")
+    finish(begin(show(tab, thread, seq=1), "Roll back"), "Roll back")
 
 
 def openai_turn(refund):

@@ -51,17 +51,25 @@ async def _runner_of(agent: Agent) -> Agent:
             return agent
         if await conversation_of(client, agent, now.state, now.seq, 1) is None:
             return agent
-    for pattern in agent_patterns(await read_caller(client), "read", agent.namespace):
-        for run in (await list_runs(client, pattern, limits.AGENT_RUNS, IN_PROGRESS)).runs:
-            begins = client.agent(run.agent).steps.list(prefix=f"{run.steps_prefix}{GRAPH_BEGINS}:", results=True)
-            for step in (await first_items(begins, limits.AGENT_ITEMS))[0]:
-                match step.result:
-                    case [str(thread_id), *_] if f"/{prefix_of_thread('', thread_id)}" in f"/{agent.name}":
-                        return client.agent(run.agent)
+    if (runner := await runner_of_thread(agent)) is not None:
+        return runner
     raise NotSent(
         "This agent only stores the conversation of a framework, whose next write would fail during a pause. "
         "Pause the agent that runs the workflow instead."
     )
+
+
+async def runner_of_thread(thread: Agent) -> Agent | None:
+    """Return the agent whose open run has begun a graph on this LangGraph thread, or None."""
+    client = thread.client
+    for pattern in agent_patterns(await read_caller(client), "read", thread.namespace):
+        for run in (await list_runs(client, pattern, limits.AGENT_RUNS, IN_PROGRESS)).runs:
+            begins = client.agent(run.agent).steps.list(prefix=f"{run.steps_prefix}{GRAPH_BEGINS}:", results=True)
+            for step in (await first_items(begins, limits.AGENT_ITEMS))[0]:
+                match step.result:
+                    case [str(thread_id), *_] if f"/{prefix_of_thread('', thread_id)}" in f"/{thread.name}":
+                        return client.agent(run.agent)
+    return None
 
 
 async def resume(agent: Agent, dialog: ActionDialog) -> str:

@@ -25,12 +25,14 @@ from tallystick import (
     Undecided,
     split_pointer,
 )
+from tallystick._model.thread_names import THREADS
 from tallystick.history import MergeConflict, StateChange, diff, merge
 from tallystick.history.diff import same
 from tallystick.history.diff_operations import mutations, operations
 from tallystick.history.merge import MissingType
 from tallystick.json_text import to_text
 from tallystick_node.console import formats, limits
+from tallystick_node.console.actions.agent_dialog import runner_of_thread
 from tallystick_node.console.actions.dialog import ActionDialog, name_of
 from tallystick_node.console.actions.refusal import NotSent, parse
 from tallystick_node.console.widgets import difference, muted, text
@@ -47,6 +49,7 @@ _Keep = Literal["mine", "stored"]
 async def roll_back(agent: Agent, seq: int | None, dialog: ActionDialog) -> str:
     """Append the changes that restore the state at a seq."""
     dialog.title(f"Roll back {name_of(agent)}" + ("" if seq is None else f" to seq {seq}?"))
+    await _check_not_in_use(agent)
     plan = partial(plan_rollback, agent, seq or 0)
     if seq is None or not (shown := await plan()).changes:
         raise NotSent("The agent has this state now. Select an earlier point with another state first.")
@@ -65,8 +68,20 @@ async def roll_back(agent: Agent, seq: int | None, dialog: ActionDialog) -> str:
         dialog.notice.show(_MOVED)
 
 
+async def _check_not_in_use(agent: Agent) -> None:
+    """A graph fails if another writer changes its thread, even during a pause."""
+    may_be_thread = agent.name.startswith(THREADS) or agent.name.endswith("/graph")  # A saver may have its own prefix.
+    if may_be_thread and (runner := await runner_of_thread(agent)) is not None:
+        raise NotSent(
+            f"An open run of {name_of(runner)} uses this thread, and a change could fail it, even during a pause. "
+            "Wait until that run has ended, or cancel it on that agent's page."
+        )
+
+
 async def _send(dialog: ActionDialog, agent: Agent, change: Change, shown: Plan) -> int | Plan:
     """The write is conditional, so it needs no lease. Only a program that holds the lease has to pause for it."""
+    if not change.may_be_sent:
+        await _check_not_in_use(agent)
     if not (await agent.describe_lease(consistency=Consistency.LINEARIZABLE)).is_held:
         with suppress(StaleOwner):
             return await change.send(agent, shown)
@@ -76,6 +91,7 @@ async def _send(dialog: ActionDialog, agent: Agent, change: Change, shown: Plan)
 async def edit(agent: Agent, dialog: ActionDialog) -> str:
     """Let the person edit the newest state, and review the changes."""
     dialog.title(f"Edit the state of {name_of(agent)}")
+    await _check_not_in_use(agent)
     base = await agent.read(consistency=Consistency.LINEARIZABLE)
     path, typed = await _choose_part(dialog, base)
     while True:
@@ -244,6 +260,11 @@ class Change:
     def __init__(self, plan: Callable[[], Awaitable[Plan]]) -> None:
         self._plan = plan
         self._undecided: tuple[Plan, str] | None = None
+
+    @property
+    def may_be_sent(self) -> bool:
+        """Whether the outcome of the last attempt is unknown."""
+        return self._undecided is not None
 
     async def send(self, writer: Agent, shown: Plan) -> int | Plan:
         """Return the seq of the write; or, if the changes would now be others, write nothing and return these."""
