@@ -23,10 +23,10 @@ _START_S: Final = 2.0
 _RUNS: Final = 6
 
 
-async def _hold(agent: Agent, wait: Callable[[], Awaitable[None]]) -> None:
-    first = await agent.append(ops.set("/holds", value=True))
+async def _hold(agent: Agent, wait: Callable[[], Awaitable[None]], attempt: float = 0) -> None:
+    first = await agent.append(ops.set("/holds", [True, attempt]))
     await wait()
-    last = await agent.append(ops.set("/holds", value=False))
+    last = await agent.append(ops.set("/holds", [False, attempt]))
     WITNESS.get().tell("held", agent, agent.name, value=[first.revision.position, last.revision.position])
 
 
@@ -34,7 +34,8 @@ async def _hold(agent: Agent, wait: Callable[[], Awaitable[None]]) -> None:
 async def limited_step(number: int) -> int:
     run = tallystick.current_run()
     assert run is not None
-    await _hold(run.agent, partial(asyncio.sleep, 0.7))
+    # A write that equals one of an earlier attempt is skipped, and would have the position of that attempt's permit.
+    await _hold(run.agent, partial(asyncio.sleep, 0.7), attempt=asyncio.get_running_loop().time())
     return number
 
 
