@@ -63,7 +63,7 @@ class Auth:
 
     async def retry(self, _request: Request, store: Store, agent: str, run_id: str, key: str, /) -> None:
         """Make a retry that has been admitted."""
-        await store.retry(await store.run(agent, run_id), key)
+        await store.retry_or_wake(agent, run_id, key)
 
     async def close(self) -> None:
         """Close the clients that it has opened."""

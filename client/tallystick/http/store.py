@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
-from tallystick._model.question_names import is_hold
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.history.earlier_attempt import pinned_key
@@ -116,11 +115,13 @@ class Store:
             yield failure, len(names)
 
     async def retry(self, run: workflow_pb2.RunInfo, key: str) -> None:
-        """Retry the failure with which a run was read and no later one, once for a key. Wake a held run."""
-        if hold := next(filter(is_hold, run.questions), ""):
-            await self._workflows.wake(run.agent, hold)
-        else:
-            await self._workflows.queue_again(run.agent, run.id, run.retries, key)
+        """Retry the failure with which a run was read and no later one, once for a key."""
+        await self._workflows.queue_again(run.agent, run.id, run.retries, key)
+
+    async def retry_or_wake(self, agent: str, run_id: str, key: str) -> None:
+        """Do what `RunHandle.retry` does, once for a key."""
+        run = await self.run(agent, run_id)
+        await self._workflows.retry_or_wake(run, run.retries, key)
 
     async def open_runs(self, prefix: str) -> list[OpenRun]:
         """Return the runs of the agents with a prefix that have not ended, newest first."""

@@ -257,10 +257,7 @@ class RunHandle[ResultT]:
 
         async def write(_key: str) -> None:
             run = (await store.get(self._agent, self._id, is_brief=True)).run
-            if hold := next(filter(is_hold, run.questions), ""):
-                await store.wake(self._agent, hold)
-            else:
-                await store.retry(self._agent, self._id, retries)
+            await store.retry_or_wake(run, retries)
 
         retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
         await recorded("run.retry", [self._agent, self._id], write)

@@ -255,9 +255,16 @@ class WorkflowStore:
                     return known
         return None
 
-    async def retry(self, agent: str, run_id: str, retries: int) -> None:
+    async def retry_or_wake(self, run: workflow_pb2.RunInfo, retries: int, key: str = "") -> None:
+        """Retry a failed run, or have a held one replayed."""
+        if hold := next(filter(is_hold, run.questions), ""):
+            await self.wake(run.agent, hold)
+        else:
+            await self.retry(run.agent, run.id, retries, key)
+
+    async def retry(self, agent: str, run_id: str, retries: int, key: str = "") -> None:
         cleanup = await self.cleanup_of(agent, run_id)
-        await self.queue_again(agent, run_id, retries)
+        await self.queue_again(agent, run_id, retries, key)
         if cleanup:
             warn(
                 logger,
