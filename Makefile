@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released lint format proto docs check-generated counts bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -139,6 +139,9 @@ docs: $(DOCS_VENV)/.installed   ## the manual as a site in build/site, with an e
 
 released: setup   ## programs, data and nodes of each release work with this version; needs the whole history
 	tests/released/run $(BIN)/python
+
+counts: setup   ## the Python calls, commands, syncs and SQL statements of one run, for each process
+	$(BIN)/python -m tests.bench.counts
 
 BENCH_FLAGS := $(if $(QUICK),--quick) $(if $(WRITE),--write)
 bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes them there, QUICK=1 is short
