@@ -28,16 +28,6 @@ def without_recheck() -> Context:
     return context
 
 
-class RevokedInGroupError(Exception):
-    """New rules refuse some calls of a group. No `TallystickError`, which a method may take for one call's result.
-
-    Attributes:
-        is_partly_committed: an earlier proposal of the group was committed.
-    """
-
-    is_partly_committed = False
-
-
 class ActiveRules:
     """The newest access document that this node has applied.
 

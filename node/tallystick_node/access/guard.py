@@ -261,11 +261,20 @@ class Admission:
         if (error := self._decide(None)) is not None:
             await self._refuse_unless_behind(error, None)
 
-    def admit_now(self) -> None:
-        """Check as `admit` does, by the rules that this node has."""
-        self._check_audit()
-        self._check_not_behind()
-        self._check()
+    def passes(self) -> bool:
+        """Return whether `admit` would return at once, with nothing to note. If so, the call counts as admitted."""
+        caller = self._caller
+        guard = caller.guard
+        self._position = self._decided_at = guard.active.position
+        try:
+            if (guard.audit is not None and guard.audit.alarm) or guard.behind() is not None:
+                return False
+            if guard.active.rules.mode is Mode.OFF and not self._requirement.is_always_enforced:
+                caller.granted()
+                return True
+            return caller.refusal(self._needs()) is None
+        except Denied:
+            return False
 
     async def admit_more(self, needs: Sequence[Need]) -> None:
         """Check a message of a stream. The stream needs these rights from now on. Raises as `admit`."""

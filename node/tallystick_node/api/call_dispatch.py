@@ -1,7 +1,7 @@
 """Runs the calls that arrive over call streams, alone or in groups, and limits how many calls a node serves at once.
 
 A call runs in a task of its own, so that a slow one does not delay others. The exception are methods with a `Together`:
-their calls that arrive in one pass of the event loop, from all connections, are handled as a group. Appends become one
+their calls that arrive in one pass of the event loop, from all connections, are handled as a group. Writes become one
 proposal, and reads of newest states wait once for a confirmation from the leader. So a call costs about the same
 whether one client makes many calls or many clients make one each.
 
@@ -17,7 +17,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn, cast
+from typing import Any, Final, NoReturn, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -29,6 +29,7 @@ from tallystick_node.api.calls import (
     CallContext,
     Caller,
     Context,
+    GroupedCall,
     Method,
     Together,
     abort,
@@ -53,18 +54,23 @@ _WAITS: Final = _OF_WORKERS | {f"{_WORKFLOWS}FollowRun"}
 """These don't count as calls, or those who wait for runs could keep out the worker that would end their wait."""
 _SHAREABLE: Final = _WAITS | {"/tallystick.v1.StateService/Watch"}
 
-type _Key = tuple[str, Hashable]
-"""Path of a method, and the key of its requests."""
+type _Key = tuple[Callable[..., Any], Hashable]
+"""`Together.handle` of a method, and the key of its requests."""
 
 
-class Call(NamedTuple):
-    """A decoded call. `size_bytes` is the size of its request."""
+class Call(GroupedCall):
+    """A decoded call, which is also its own context. `size_bytes` is the size of its request."""
 
-    id: int
-    path: str
-    request: Any
-    ends_s: float
-    size_bytes: int
+    def __init__(self, client: CallDispatch, sent: calls_pb2.Call, method: Method, now_s: float) -> None:
+        super().__init__(client.caller, now_s + sent.timeout_ms / 1000)
+        data = sent.request
+        self.client, self.id, self.path, self.method = client, sent.id, sent.method, method
+        self.request, self.size_bytes = method.parse(data), len(data)
+
+    def serve_alone(self) -> None:
+        if not self.is_alone:
+            self.is_alone = True
+            self.client.leave_group(self)
 
 
 class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is generic in the stubs alone
@@ -184,7 +190,8 @@ class Methods:
         self.streams = {path: method for path, method in (streams or {}).items() if path in _SHAREABLE}
         self.starting = asyncio.Semaphore(limits.STREAMS_STARTED)
         self.limit = limit
-        self.groups = _CallGroups(unary, together, limit)
+        self.together = together
+        self.groups = _CallGroups(limit)
 
 
 class _SharedStream(CallContext):
@@ -273,7 +280,7 @@ class CallDispatch:
                 self.fail(call_id, Unavailable("the stream has ended"))
         for call_id in message.cancelled:
             self._cancel(call_id)
-        now_s, is_long_enough = self._loop.time(), limits.TOGETHER_FROM_S * 1000
+        now_s = self._loop.time()
         for sent in message.calls:
             call = self._admit(sent, now_s)
             if call is None:
@@ -285,11 +292,15 @@ class CallDispatch:
                 self._limit.clients += 1
             self._limit.add()
             self._in_flight[call.id] = None
-            key = self._groups.key_of(call.path, call.request, self) if sent.timeout_ms >= is_long_enough else None
-            if key is None:
+            together = self._methods.together.get(call.path)
+            if together is None or sent.timeout_ms < limits.TOGETHER_FROM_S * 1000:
+                self.run_alone(call)
+            elif together.key is None:
+                self._groups.add((together.handle, None), self, call)
+            elif (key := together.key(call.request, self)) is None:
                 self.run_alone(call)
             else:
-                self._groups.add(key, self, call)
+                self._groups.add((together.handle, key), self, call)
         for call_id in message.cancelled:  # Only now, since the same message may have opened the stream.
             if call_id in self._streams:
                 self._streams.pop(call_id).task.cancel()
@@ -334,9 +345,7 @@ class CallDispatch:
             self.fail(call.id, self._limit.refusal())
         else:
             try:
-                request = call.request
-                ends_s = now_s + call.timeout_ms / 1000
-                return Call(call.id, call.method, method.parse(request), ends_s, len(request))
+                return Call(self, call, method, now_s)
             except DecodeError:
                 self.fail(call.id, Invalid(f"cannot decode the request of {call.method}"))
         return None
@@ -350,7 +359,7 @@ class CallDispatch:
             running.cancel()
 
     def _open(self, call: Call) -> None:
-        method = self._methods.streams[call.path]
+        method = call.method
         stream = _SharedStream(self.caller, lambda message: self._respond(call.id, method.serialize(message)))
 
         async def serve() -> None:
@@ -387,6 +396,12 @@ class CallDispatch:
         """Record that a call is handled in a group. `leave` is called if the connection ends before its result."""
         self._in_flight[call_id] = leave
 
+    def leave_group(self, call: Call) -> None:
+        """Take a call out of its running group and handle it alone, unless the connection has ended."""
+        if callable(leave := self._in_flight.get(call.id)):
+            self.run_alone(call)
+            leave()
+
     def answer(self, call_id: int, response: bytes) -> None:
         """Send a response, unless the connection has ended."""
         if call_id in self._in_flight:
@@ -395,9 +410,9 @@ class CallDispatch:
     def _respond(self, call_id: int, response: bytes) -> None:
         if len(response) > limits.PART_BYTES:
             self._large.append((call_id, memoryview(response)))
-            self._on_results()
         else:
-            self._put((call_id, response))
+            self._small.append((call_id, response))
+        self._on_results()
 
     def fail(self, call_id: int, error: TallystickError) -> None:
         """Send an error."""
@@ -407,11 +422,10 @@ class CallDispatch:
         self._put(calls_pb2.CallResult(id=call_id, status=status, message=message, status_details=details))
 
     async def _handle(self, call: Call) -> None:
-        method, context = self._methods.unary[call.path], CallContext(self.caller, call.ends_s)
         try:
-            self.answer(call.id, method.serialize(await method.handle(call.request, context)))
+            self.answer(call.id, call.method.serialize(await call.method.handle(call.request, call)))
         except grpc.aio.AbortError:
-            self._put_status(call.id, *context.status)
+            self._put_status(call.id, *call.status)
         except asyncio.CancelledError:
             self._end(call.id)
             self._on_results()
@@ -424,7 +438,7 @@ class CallDispatch:
             if not self._in_flight:
                 self._limit.clients -= 1
 
-    def _put(self, result: calls_pb2.CallResult | tuple[int, bytes]) -> None:
+    def _put(self, result: calls_pb2.CallResult) -> None:
         self._small.append(result)
         self._on_results()
 
@@ -437,20 +451,12 @@ class _CallGroups:
     - A group is cancelled only when the connections of all its calls have ended.
     """
 
-    def __init__(self, unary: Mapping[str, Method], together: Mapping[str, Together], limit: CallLimit) -> None:
-        self._unary = unary
-        self._together = together
+    def __init__(self, limit: CallLimit) -> None:
         self._limit = limit
         self._queues: dict[_Key, _Queue] = {}
 
-    def key_of(self, path: str, request: object, client: CallDispatch) -> Hashable | None:
-        """Return the key for `add`, or None if the call must be handled alone."""
-        together = self._together.get(path)
-        return None if together is None else together.key(request, client)
-
-    def add(self, request_key: Hashable, client: CallDispatch, call: Call) -> None:
+    def add(self, key: _Key, client: CallDispatch, call: Call) -> None:
         """Queue a call. Its group starts at the end of this pass of the event loop."""
-        key = (call.path, request_key)
         queue = self._queues.get(key)
         if queue is None:
             queue = self._queues[key] = _Queue()
@@ -477,7 +483,7 @@ class _CallGroups:
             if len(group.calls) == 1:
                 task = group.turns[0].client.run_alone(group.calls[0])
             else:
-                task = asyncio.get_running_loop().create_task(self._handle(group), name="calls")
+                task = asyncio.get_running_loop().create_task(self._handle(key, group), name="calls")
                 group.start(task)
             task.add_done_callback(lambda _: self._end_group(key, group))
         self._schedule_or_delete(key, queue)
@@ -522,22 +528,21 @@ class _CallGroups:
         if not queue.clients:
             del self._queues[key]
 
-    async def _handle(self, group: _Group) -> None:
-        path, ends_s = group.calls[0].path, min(call.ends_s for call in group.calls)
-        contexts = {turn: CallContext(turn.client.caller, ends_s) for turn in dict.fromkeys(group.turns)}
-        by_call = cast("list[Context]", [contexts[turn] for turn in group.turns])
+    async def _handle(self, key: _Key, group: _Group) -> None:
+        handle, calls = key[0], group.calls
         try:
-            responses = await self._together[path].handle([call.request for call in group.calls], by_call)
+            responses = await handle([call.request for call in calls], calls)
         except TallystickError as error:
-            responses = [error] * len(group.calls)
+            responses = [error] * len(calls)
         except Exception:  # noqa: BLE001 - as in `calls.unary`
-            responses = [bug()] * len(group.calls)
-        serialize = self._unary[path].serialize
-        for turn, call, response in zip(group.turns, group.calls, responses, strict=True):
+            responses = [bug()] * len(calls)
+        for call, response in zip(calls, responses, strict=True):
+            if call.is_alone:
+                continue
             if isinstance(response, TallystickError):
-                turn.client.fail(call.id, response)
+                call.client.fail(call.id, response)
             else:
-                turn.client.answer(call.id, serialize(response))
+                call.client.answer(call.id, call.method.serialize(response))
 
 
 @dataclass(slots=True, eq=False)
@@ -576,18 +581,16 @@ class _Group:
         self.turns: list[_Turn] = []
         """The client of each call."""
         self.size_bytes = 0
+        self.is_full = False
         self._left = 0
         self._task: asyncio.Task[None] | None = None
-
-    @property
-    def is_full(self) -> bool:
-        return len(self.calls) >= limits.TOGETHER or self.size_bytes >= limits.TOGETHER_BYTES
 
     def add(self, turn: _Turn, call: Call) -> None:
         turn.running += 1
         self.turns.append(turn)
         self.calls.append(call)
         self.size_bytes += call.size_bytes
+        self.is_full = len(self.calls) >= limits.TOGETHER or self.size_bytes >= limits.TOGETHER_BYTES
 
     def start(self, task: asyncio.Task[None]) -> None:
         self._task = task

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterab
 from typing import Any, Final, NamedTuple, NoReturn, cast
 
 import grpc
+import msgspec
 from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.duration_pb2 import Duration
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
@@ -24,6 +25,7 @@ from tallystick_node.access.guard import Principal
 from tallystick_node.access.identity import CERTIFICATE, CLIENT_SUFFIX
 from tallystick_node.access.permissions import Permissions
 from tallystick_node.api.headers import Headers, position_in, revisions_are_of
+from tallystick_node.core.state_machine import Command
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
 
@@ -75,16 +77,16 @@ class Caller:
 class CallContext(KnownContext):
     """The part of `grpc.aio.ServicerContext` that servicers use, for a call that came over a call stream."""
 
+    status: tuple[int, str, bytes] = (grpc.StatusCode.UNKNOWN.value[0], "", b"")
+
     def __init__(self, caller: Caller, ends_s: float) -> None:
         self._caller = caller
         self.principal = caller.principal
-        self._loop = asyncio.get_running_loop()
-        self._ends_s = ends_s
-        self.status: tuple[int, str, bytes] = (grpc.StatusCode.UNKNOWN.value[0], "", b"")
+        self.ends_s = ends_s
 
     def time_remaining(self) -> float:
         """Return the seconds until the deadline, at least 0."""
-        return max(0.0, self._ends_s - self._loop.time())
+        return max(0.0, self.ends_s - asyncio.get_running_loop().time())
 
     def peer(self) -> str:
         """Return the client's address."""
@@ -104,6 +106,41 @@ class CallContext(KnownContext):
         raise grpc.aio.AbortError
 
 
+class GroupedCall(CallContext):
+    """The context of a call in a group.
+
+    Attributes:
+        path: of its method.
+        is_alone: it has left the group, which must neither answer nor audit it.
+    """
+
+    path: str
+    is_alone = False
+
+    def serve_alone(self) -> None:
+        """Pass the call to its method's ordinary handler. The group must not have written anything for it."""
+        self.is_alone = True
+
+
+class Write[OutcomeT = Any, ResponseT = Any](msgspec.Struct):
+    """The command of a request, and how to answer it.
+
+    Attributes:
+        expected: type of the outcome, unless that is a refusal.
+        respond: returns the response, given the outcome and a header.
+        key: as for `ReplicatedLog.submit`.
+    """
+
+    command: Command
+    expected: type[OutcomeT]
+    respond: Callable[[OutcomeT, common_pb2.ResponseHeader], ResponseT]
+    key: str = ""
+
+
+type Prepare = Callable[[Any, Any], Write | None]
+"""Returns the write of a request, given its context too."""
+
+
 class Method(NamedTuple):
     """A method as gRPC's generated code registers it."""
 
@@ -113,16 +150,16 @@ class Method(NamedTuple):
 
 
 class Together(NamedTuple):
-    """Handles several requests of one method together, also of different clients.
+    """Handles several requests together, also of different clients. Methods with the same `handle` share groups.
 
     Attributes:
         key: returns a key for a request and its client; requests with equal keys are handled together, and those with
-            None alone. The key contains the client if the request may wait for something that others need not wait for.
-        handle: returns a response or an error for each request. There is a context for each.
+            None alone. Without this function, all are handled together.
+        handle: returns a response or an error for each request, or None after `serve_alone` of its context.
     """
 
-    key: Callable[[Any, object], Hashable | None]
-    handle: Callable[[Sequence[Any], Sequence[Context]], Awaitable[Sequence[Any]]]
+    key: Callable[[Any, object], Hashable | None] | None
+    handle: Callable[[Sequence[Any], Sequence[Any]], Awaitable[Sequence[Any]]]
 
 
 class Servicer:
@@ -137,6 +174,14 @@ class Servicer:
         """Return the methods whose calls can be handled in groups, by path."""
         return {}
 
+    def writes(self) -> Mapping[str, Prepare]:
+        """Return the methods whose commands share proposals, by path (`writes.py`).
+
+        Each function gets a request and its context, and changes nothing. It may refuse the request, or return None to
+        leave it to the method's handler.
+        """
+        return {}
+
 
 class StoreServicer(Servicer):
     """A servicer that submits commands to the replicated log, and queries the state that this node has applied."""
@@ -145,6 +190,11 @@ class StoreServicer(Servicer):
         self._log = log
         self._reads = reads
         self._headers = headers
+
+    async def _commit[ResponseT](self, write: Write[Any, ResponseT], context: Context) -> ResponseT:
+        """Submit the command of a call that is served alone, and return its response."""
+        done = await self._log.submit(write.command, timeout_s(context), write.expected, key=write.key)
+        return write.respond(done, self._headers.make())
 
 
 def timeout_s(context: Context) -> float:

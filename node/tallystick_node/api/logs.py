@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Hashable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -87,10 +87,10 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         self._visible = VisibleLogs(reads)
 
     def together(self) -> dict[str, calls.Together]:
-        return {
-            "/tallystick.v1.StateService/Append": calls.Together(self.append_key, self.append_together),
-            "/tallystick.v1.StateService/Read": calls.Together(self.read_key, self.read_together),
-        }
+        return {"/tallystick.v1.StateService/Read": calls.Together(self.read_key, self.read_together)}
+
+    def writes(self) -> dict[str, calls.Prepare]:
+        return {"/tallystick.v1.StateService/Append": self._plain_append}
 
     # Writes
 
@@ -99,39 +99,27 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         timeout_s = calls.timeout_s(context)
         if request.keeps_key:
             await self._log.wait_version(Since.ALWAYS, "writing", timeout_s)  # `_admit` needs to know the version.
-        append = self._admit(request, context)
         deadline = deadline_in(timeout_s)
-        if self._is_free_of_schemas(append):
+        if (write := self._plain_append(request, context)) is not None:
             try:
-                appended = await self._log.submit(append.command, remaining_s(deadline), AppendResult, key=append.key)
-                return _append_response(appended, header=self._headers.make())
+                remaining_s(deadline)
+                return await self._commit(write, context)
             except Refused as error:
                 if not is_unchecked(error):  # else a schema was registered meanwhile, and the append needs a check
                     raise
-        (done,) = await self._checks.append([append], deadline)
+        (done,) = await self._checks.append([self._admit(request, context)], deadline)
         if isinstance(done, Refused):
             raise done
         return _append_response(done, header=self._headers.make())
 
-    def append_key(self, request: state_pb2.AppendRequest, client: object) -> Hashable | None:
-        """Return the namespace, whose appends are proposed together, or None if the state has a schema.
-
-        Events with schemas are checked one after the other, so these appends are not combined with other clients'.
-        """
-        namespace, schemas = request.agent.namespace, self._reads.registry
-        if not self._log.read_or_stop(lambda: schemas.position(namespace)):
-            return namespace
-        schema = self._log.read_or_stop(lambda: schemas.schema_for_agent(messages.target(request.agent)))
-        return (namespace, client) if schema is None else None
-
-    async def append_together(
-        self, requests: Sequence[state_pb2.AppendRequest], contexts: Sequence[Context]
-    ) -> list[state_pb2.AppendResponse | Refused]:
-        """Commit appends as one proposal; return a response or refusal for each."""
-        revisions_are_of(self._headers.history)
-        decided = await self._append_in_order(requests, contexts, calls.timeout_s(contexts[0]))
-        header = self._headers.make()
-        return [done if isinstance(done, Refused) else _append_response(done, header=header) for done in decided]
+    def _plain_append(
+        self, request: state_pb2.AppendRequest, context: Context
+    ) -> calls.Write[AppendResult, state_pb2.AppendResponse] | None:
+        """Return the write of an append to which no schema applies."""
+        if (request.keeps_key and self._log.version < Since.ALWAYS) or not self._is_free_of_schemas(request):
+            return None
+        append = self._admit(request, context)
+        return calls.Write(append.command, AppendResult, _respond_to_append, append.key)
 
     @calls.streaming
     async def AppendStream(
@@ -144,7 +132,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         """
         async with contextlib.aclosing(_groups(requests)) as groups:
             async for group in groups:
-                for done in await self._append_in_order(group, [context] * len(group), STREAM_TIMEOUT_S):
+                for done in await self._append_in_order(group, context, STREAM_TIMEOUT_S):
                     if isinstance(done, Refused):
                         error = state_pb2.Error(reason=done.reason, message=done.message, metadata=done.metadata)
                         yield state_pb2.AppendStreamResponse(error=error)
@@ -154,13 +142,13 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
                         )
 
     async def _append_in_order(
-        self, requests: Sequence[state_pb2.AppendRequest], contexts: Sequence[Context], timeout_s: float
+        self, requests: Sequence[state_pb2.AppendRequest], context: Context, timeout_s: float
     ) -> list[AppendResult | Refused]:
         """Commit appends in order, and return a result or refusal for each."""
         if any(request.keeps_key for request in requests):
             await self._log.wait_version(Since.ALWAYS, "writing", timeout_s)
         admitted: list[RequestedAppend | Refused] = []
-        for request, context in zip(requests, contexts, strict=True):
+        for request in requests:
             try:
                 admitted.append(self._admit(request, context))
             except Refused as error:
@@ -170,7 +158,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         done: list[AppendResult | Refused] = []
         # After a new schema, `core` refuses the remaining appends of its namespace, but would commit those of others.
         is_of_one_namespace = len({each.command.target.namespace for each in appends}) == 1
-        if is_of_one_namespace and all(map(self._is_free_of_schemas, appends)):
+        if is_of_one_namespace and all(map(self._is_free_of_schemas, requests)):
             commands = [(each.command, each.key) for each in appends]
             done = before_unchecked(await self._log.submit_all(commands, remaining_s(deadline), AppendResult))
         if len(done) < len(appends):
@@ -200,12 +188,13 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         )
         return RequestedAppend(command, request.mutations, request.idempotency_key)
 
-    def _is_free_of_schemas(self, append: RequestedAppend) -> bool:
+    def _is_free_of_schemas(self, request: state_pb2.AppendRequest) -> bool:
         """Return whether no schema that this node knows can apply to an append."""
-        if not append.command.schemas:
+        schemas, read = self._reads.registry, self._log.read_or_stop
+        if not read(partial(schemas.position, request.agent.namespace)):
             return True
-        has_events = any(mutation.kind not in {"", STATE_KIND} for mutation in append.messages)
-        return not has_events and self._reads.registry.schema_for_agent(append.command.target) is None
+        has_events = any(mutation.kind not in {"", STATE_KIND} for mutation in request.mutations)
+        return not has_events and read(partial(schemas.schema_for_agent, messages.target(request.agent))) is None
 
     @calls.unary
     async def Checkpoint(self, request: state_pb2.CheckpointRequest, context: Context) -> state_pb2.CheckpointResponse:
@@ -539,3 +528,7 @@ async def _take(
         group.append(request)
         size_bytes += request.ByteSize()
     return group, False
+
+
+def _respond_to_append(done: AppendResult, header: common_pb2.ResponseHeader) -> state_pb2.AppendResponse:
+    return _append_response.compiled(done, header=header)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
@@ -63,6 +63,7 @@ class ClientServer:
         max_concurrent_calls: int,
         guard: Guard,
         interceptors: Sequence[grpc.aio.ServerInterceptor[Any, Any]] = (),
+        writes: Mapping[str, Together] | None = None,
     ) -> None:
         limit = self.limit = CallLimit(max_concurrent_calls)
         self._server = host.make_server(
@@ -73,7 +74,7 @@ class ClientServer:
         )
         guarded = GuardedMethods(self._server, guard)
         server = cast("grpc.aio.Server", guarded)  # has the methods that the generated code calls
-        together: dict[str, Together] = {}
+        together = dict(writes or {})
         for servicer in servicers:
             servicer.add_to(server)
             together.update(servicer.together())

@@ -55,6 +55,8 @@ _BROKEN_SCHEDULE_MS: Final = 3_600_000
 _CLAIM_DELAY_MS: Final = round(CLOCKS_AGREE_S * 1000)
 """The leader refuses a command that is older than this."""
 
+type _RunWrite = calls.Write[RunsResult, pb.RunResponse]
+
 
 class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     """Implements `tallystick.v1.WorkflowService`."""
@@ -78,6 +80,12 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         self._callers = Counter[int]()
         """The open streams of callers of `Agent.run`, by the numbers of their runs."""
 
+    def writes(self) -> dict[str, calls.Prepare]:
+        return {
+            "/tallystick.v1.WorkflowService/StartRun": self._plain_start,
+            "/tallystick.v1.WorkflowService/EndRun": self._end,
+        }
+
     # Runs
 
     @calls.unary
@@ -91,10 +99,20 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             await self._log.confirm_time(calls.timeout_s(context))
         now = await self._known_unix_ms(context) if is_delayed else self._log.unix_ms()
         await self._log.wait_version(Since.ALWAYS, "writing", calls.timeout_s(context))
+        return await self._commit(self._start(request, context, now, parent), context)
+
+    def _plain_start(self, request: pb.StartRunRequest, context: Context) -> _RunWrite | None:
+        """Return the write of a start that needs neither a read nor a confirmed time."""
+        has_timer = request.at_unix_ms or request.delay_ms or request.timeout_ms
+        if has_timer or request.HasField("parent") or self._log.version < Since.ALWAYS:
+            return None
+        return self._start(request, context, self._log.unix_ms(), 0)
+
+    def _start(self, request: pb.StartRunRequest, context: Context, now: int, parent: int) -> _RunWrite:
         is_checked = self._log.version >= Since.CHECKED_STARTS
         command = runs.StartRun(
             now,
-            target,
+            _target(request.agent),
             request.id,
             request.workflow,
             request.detailed_arguments or request.arguments,
@@ -114,7 +132,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             failed_epoch=request.failed_epoch if is_checked else 0,
             options=request.options if is_checked else 0,
         )
-        response = await self._submit(command, context)
+        return calls.Write(command, RunsResult, self._respond_to_start)
+
+    def _respond_to_start(self, done: RunsResult, header: common_pb2.ResponseHeader) -> pb.RunResponse:
+        response = self._respond(done, header)
         if response.replayed:
             number = response.run.number
             response.at_unix_ms = max(self._read(lambda: self._rows.mark(number, records.Mark.AT)), default=0)
@@ -127,7 +148,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         # Workers count their timers from the time in a brief answer.
         await (self._log.confirm_time if request.is_brief else self._log.catch_up)(calls.timeout_s(context))
         run = self._find(target, request.id)
-        response = self._response(run, () if request.is_brief else tuple(Text))
+        response = self._response(run, self._headers.make(), () if request.is_brief else tuple(Text))
         response.has_caller, response.continued_by = run.number in self._callers, run.continued_by
         if run.status is RunStatus.RUNNING and (lease := self._read(lambda: self._reads.leases.lease(target))):
             response.renewals = lease.mark
@@ -501,6 +522,9 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
 
     @calls.unary
     async def EndRun(self, request: pb.EndRunRequest, context: Context) -> pb.RunResponse:
+        return await self._commit(self._end(request, context), context)
+
+    def _end(self, request: pb.EndRunRequest, context: Context) -> _RunWrite:
         command = runs.EndRun(
             self._log.unix_ms(),
             _target(request.agent),
@@ -513,13 +537,15 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             calls.actor(context, request.actor),
             has_given_up=request.has_given_up,
         )
-        return await self._submit(command, context)
+        return calls.Write(command, RunsResult, self._respond)
 
     async def _submit(
-        self, command: runs.StartRun | runs.CancelRun | runs.RetryRun | runs.SuspendRun | runs.EndRun, context: Context
+        self, command: runs.CancelRun | runs.RetryRun | runs.SuspendRun, context: Context
     ) -> pb.RunResponse:
-        done = await self._log.submit(command, calls.timeout_s(context), RunsResult)
-        response = self._response(done.runs[0], replayed=done.replayed)
+        return await self._commit(calls.Write(command, RunsResult, self._respond), context)
+
+    def _respond(self, done: RunsResult, header: common_pb2.ResponseHeader) -> pb.RunResponse:
+        response = self._response(done.runs[0], header, replayed=done.replayed)
         response.has_later_writes, response.is_left_failed = done.has_later_writes, done.is_left_failed
         return response
 
@@ -586,9 +612,11 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         found = self._read(lambda: self._rows.output(run.number, after_seq, _OUTPUT_EVENTS, size_bytes))
         return [pb.OutputEvent(seq=seq, **event._asdict()) for seq, event in found]
 
-    def _response(self, run: RunRecord, texts: Sequence[Text] = (), *, replayed: bool = False) -> pb.RunResponse:
+    def _response(
+        self, run: RunRecord, header: common_pb2.ResponseHeader, texts: Sequence[Text] = (), *, replayed: bool = False
+    ) -> pb.RunResponse:
         return pb.RunResponse(
-            header=self._headers.make(),
+            header=header,
             run=self._info(run, texts),
             now_unix_ms=self._log.unix_ms(),
             is_paused=self._rows.is_paused,

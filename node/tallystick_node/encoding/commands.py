@@ -11,7 +11,7 @@ request with the previous owner's key gets the first result.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from operator import attrgetter
@@ -112,16 +112,22 @@ def batch_commands(commands: Iterable[bytes]) -> Iterator[bytes]:
 
     No batch is larger than a command may be. A batch of one is that command, unchanged.
     """
-    batch: list[bytes] = []
-    size_bytes = 0
+    rest = list(commands)
+    while rest:
+        batch, count = first_batch(rest)
+        del rest[:count]
+        yield batch
+
+
+def first_batch(commands: Sequence[bytes]) -> tuple[bytes, int]:
+    """Return the first of `batch_commands`, and the number of its commands. There must be a command."""
+    count = size_bytes = 0
     for command in commands:
-        if batch and size_bytes + len(command) + _BATCH_OVERHEAD_BYTES > limits.COMMAND_BYTES:
-            yield _encode_batch(batch)
-            batch, size_bytes = [], 0
-        batch.append(command)
         size_bytes += len(command) + _BATCH_OVERHEAD_BYTES
-    if batch:
-        yield _encode_batch(batch)
+        if count and size_bytes > limits.COMMAND_BYTES:
+            break
+        count += 1
+    return _encode_batch(commands[:count]), count
 
 
 def decode_commands(data: bytes) -> list[Command]:
@@ -214,7 +220,7 @@ def _body(message: log_pb2.Command) -> Any:
     return getattr(message, message.WhichOneof("body") or "")
 
 
-def _encode_batch(commands: list[bytes]) -> bytes:
+def _encode_batch(commands: Sequence[bytes]) -> bytes:
     if len(commands) == 1:
         return commands[0]
     message = log_pb2.Command()

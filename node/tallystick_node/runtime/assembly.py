@@ -36,6 +36,7 @@ from tallystick_node.api.server import ClientServer
 from tallystick_node.api.steps import StepServicer
 from tallystick_node.api.teams import TeamServicer
 from tallystick_node.api.workflows import WorkflowServicer
+from tallystick_node.api.writes import GroupedWrites
 from tallystick_node.backups.limits import BACKUP_STALL_S, BACKUPS_AT_ONCE
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.cluster_time import ClusterClock
@@ -367,7 +368,9 @@ class NodeParts:
             PermitServicer(log, reads, headers, self.workflow_changes),
             WorkflowServicer(log, reads, headers, self.workflow_changes, self.value_changes, self.workers),
         ]
-        return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
+        writes = GroupedWrites(log, headers, servicers).together()
+        most_calls = self._config.max_concurrent_calls
+        return ClientServer(self._host, servicers, most_calls, self.guard, self._interceptors, writes)
 
     def _backups(self) -> Backups:
         from tallystick_node.backups.create import Backups, Sources

@@ -27,7 +27,7 @@ from tallystick.errors import (
     Undecided,
     error_for,
 )
-from tallystick_node.access.active_rules import RECHECK, RevokedInGroupError
+from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.access.limits import RECHECKS
 from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.linearizable_reads import ReadBarrier
@@ -175,7 +175,7 @@ class ReplicatedLog:
         """
         if self.version < NEWEST_VERSION:
             await self.wait_version(required_version(command), "this call", timeout_s)
-        (outcome,) = await self.propose(_encode(command, key), timeout_s)
+        (outcome,) = await self.propose(encode_with_key(command, key), timeout_s)
         return unwrap_outcome(outcome, expected)
 
     async def submit_all[OutcomeT](
@@ -209,7 +209,8 @@ class ReplicatedLog:
             Unavailable: nothing was written.
             Undecided: the commands may have been committed; retry.
         """
-        await self.wait_version(Since.ALWAYS, "writing", timeout_s)
+        if self._replica.version < Since.ALWAYS:
+            await self.wait_version(Since.ALWAYS, "writing", timeout_s)
         recheck = RECHECK.get()
         if recheck is None:
             return await self._propose(data, timeout_s)
@@ -407,9 +408,6 @@ def undecided_once_any(decided: Sized, total: int) -> Iterator[None]:
         if decided:
             raise Undecided(f"{len(decided)} of {total} mutations were committed, then: {error.message}") from error
         raise
-    except RevokedInGroupError as revoked:
-        revoked.is_partly_committed = bool(decided)
-        raise
 
 
 def other_history(seen: tuple[int, int], newest: tuple[int, int]) -> Compacted:
@@ -463,12 +461,13 @@ def _recheck() -> None:
         recheck()
 
 
-def _encode(command: Command, key: str) -> bytes:
+def encode_with_key(command: Command, key: str) -> bytes:
+    """Check and encode a command, with the `key` of `ReplicatedLog.submit`."""
     return encode_request(cast("AgentCommand | StepCommand", command), key) if key else encode_command(command)
 
 
 def _encode_or_refuse(command: Command, key: str) -> bytes | Refused:
     try:
-        return _encode(command, key)
+        return encode_with_key(command, key)
     except Refused as error:
         return error

@@ -9,7 +9,10 @@ import pytest
 
 from tallystick.errors import Overloaded, Reason, Refused, Unavailable, Undecided
 from tallystick.v1 import common_pb2, state_pb2
-from tallystick_node.api.logs import StateServicer
+from tallystick_node.api.calls import GroupedCall
+from tallystick_node.api.headers import revisions_are_of
+from tallystick_node.api.logs import StateServicer, _respond_to_append
+from tallystick_node.api.writes import GroupedWrites
 from tallystick_node.core import limits
 from tallystick_node.core.schemas import Subject, SubjectKind
 from tallystick_node.storage.state.database import Database
@@ -42,10 +45,28 @@ def increment(amount: int, namespace: str = "demo") -> state_pb2.AppendRequest:
     return request_of(state_pb2.Mutation(operations=[operation]), namespace)
 
 
+class Grouped(Context, GroupedCall):
+    def __init__(self) -> None:
+        self.path, self.ends_s = "/tallystick.v1.StateService/Append", 0.0
+
+
 async def together(state: StateServicer, *requests: state_pb2.AppendRequest) -> list[object]:
-    """The seq of each append, or the reason for its refusal."""
-    answers = await state.append_together(requests, [Context()] * len(requests))
-    return [each.reason if isinstance(each, Refused) else each.last_seq for each in answers]
+    """The seq of each append, or the reason for its refusal. Those that leave the group are served after it."""
+    group = [Grouped() for _ in requests]
+    answers = await GroupedWrites(state._log, HEADERS, [state]).commit(requests, group)
+    for at, call in enumerate(group):
+        try:
+            answers[at] = await state.Append(requests[at], Context()) if call.is_alone else answers[at]
+        except AbortedError as error:
+            answers[at] = error
+    return [each.reason if isinstance(each, Exception) else each.last_seq for each in answers]
+
+
+async def in_stream(state: StateServicer, *requests: state_pb2.AppendRequest, timeout_s: float = 5.0) -> list[object]:
+    """The same for appends that wait together in a stream."""
+    revisions_are_of(HEADERS.history)
+    done = await state._append_in_order(requests, Context(), timeout_s)
+    return [each.reason if isinstance(each, Refused) else _respond_to_append(each, None).last_seq for each in done]
 
 
 def register_before_next_commit(place: Place) -> None:
@@ -84,15 +105,17 @@ async def test_an_append_is_checked_against_a_schema_that_overtakes_it(place: Pl
         assert (await appending).last_seq == 1
 
 
-async def test_a_group_keeps_its_order_when_a_schema_overtakes_it(place: Place) -> None:
+@pytest.mark.parametrize("send", [together, in_stream])
+async def test_a_group_keeps_its_order_when_a_schema_overtakes_it(place: Place, send) -> None:
     register_before_next_commit(place)
-    assert await together(servicer(place), increment(8), increment(3), increment(2)) == [1, Reason.SCHEMA_VIOLATION, 2]
+    assert await send(servicer(place), increment(8), increment(3), increment(2)) == [1, Reason.SCHEMA_VIOLATION, 2]
     assert place.state == b'{"n":10}'
 
 
-async def test_an_append_to_another_namespace_is_committed_once_when_a_schema_overtakes_its_group(place: Place) -> None:
+@pytest.mark.parametrize("send", [together, in_stream])
+async def test_an_append_to_another_namespace_is_committed_once_when_a_schema_overtakes_it(place: Place, send) -> None:
     register_before_next_commit(place)
-    assert await together(servicer(place), increment(1), increment(1, "other")) == [1, 1]
+    assert await send(servicer(place), increment(1), increment(1, "other")) == [1, 1]
 
 
 async def test_a_refusal_concerns_only_its_own_append(place: Place) -> None:
@@ -110,11 +133,16 @@ async def test_a_group_that_is_partly_committed_is_undecided(place: Place, monke
     monkeypatch.setattr(limits, "COMMAND_BYTES", 80)
     place.access.between = fail_after_the_first
     with pytest.raises(Undecided, match="1 of 2"):
-        await together(servicer(place, has_checks=False), increment(1), increment(1))
+        await in_stream(servicer(place, has_checks=False), increment(1), increment(1))
+    place.access.proposed = 0  # A call that doesn't fit into its group's proposal has an outcome of its own.
+    assert await together(servicer(place, has_checks=False), increment(1), increment(1)) == [2, Reason.UNREACHABLE]
 
 
 async def test_nothing_is_proposed_once_the_time_of_a_call_is_up(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Context, "time_remaining", lambda _context: 0.0)
     with pytest.raises(Overloaded):
-        await together(servicer(place), increment(1))
+        await in_stream(servicer(place), increment(1), timeout_s=0.0)
+    with pytest.raises(AbortedError) as refused:
+        await servicer(place).Append(increment(1), Context())
+    assert refused.value.reason == Reason.OVERLOADED
     assert place.access.proposed == 0

@@ -11,17 +11,17 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from tallystick.errors import Denied, NoLeader, Reason, Undecided
+from tallystick.errors import Denied, NoLeader, Reason
 from tallystick.v1 import state_pb2
 from tallystick_node.access import limits
-from tallystick_node.access.active_rules import RECHECK, ActiveRules, RevokedInGroupError, without_recheck
+from tallystick_node.access.active_rules import RECHECK, ActiveRules, without_recheck
 from tallystick_node.access.guard import Admission, Guard
 from tallystick_node.access.identity import Credentials, Identity
 from tallystick_node.access.needs import Need, Reach, denied, grant_command
 from tallystick_node.access.permissions import Kind
 from tallystick_node.access.rules import Right
 from tallystick_node.api import calls
-from tallystick_node.api.calls import CallContext, Together
+from tallystick_node.api.calls import CallContext, GroupedCall, Together
 from tallystick_node.api.guard.handlers import GuardedMethods, guard_together
 from tallystick_node.api.guard.rights import RIGHTS
 from tests.cluster.harness.raw_grpc import raw_channel, refusal, send_bytes
@@ -61,7 +61,7 @@ class Node:
 
     def may_set_access(self, name: str) -> bool:
         try:
-            Admission(self.caller(name), "SetAccess", SET_ACCESS, None).admit_now()
+            Admission(self.caller(name), "SetAccess", SET_ACCESS, None)._check()
         except Denied:
             return False
         return True
@@ -163,56 +163,43 @@ async def test_the_actor_is_the_name_in_a_token() -> None:
 
 
 class Group:
-    """Records the agents of each attempt. The rules may change during the first."""
+    """Records the agents that are handled. The rules may change meanwhile."""
+
+    PATH = "/tallystick.v1.StateService/Append"
 
     def __init__(self, node: Node, then_allowed: tuple[str, ...] | None = None) -> None:
-        self.node, self.then_allowed, self.attempts = node, then_allowed, []
-        self.together = guard_together("Append", APPEND, Together(lambda *_: "key", self._handle))
+        self.node, self.then_allowed, self.handled = node, then_allowed, []
+        self.together = guard_together(node.active, Together(lambda *_: "key", self._handle), [self.PATH])
 
     async def _handle(self, requests, _contexts):
-        self.attempts.append([each.agent.agent for each in requests])
-        if self.then_allowed is not None and len(self.attempts) == 1:
+        self.handled += [each.agent.agent for each in requests]
+        if self.then_allowed is not None:
             self.node.allow(*self.then_allowed)
         RECHECK.get()()
-        return self.attempts[-1]
+        return self.handled
 
     async def serve(self, *requests) -> list:
-        results = await self.together.handle(requests, [self.node.context(each.agent.agent) for each in requests])
-        return [result if isinstance(result, str) else type(result) for result in results]
+        group = [GroupedCall(self.node.context(each.agent.agent), 0) for each in requests]
+        for call in group:
+            call.path = self.PATH
+        results = await self.together.handle(requests, group)
+        return ["alone" if call.is_alone else result for call, result in zip(group, results, strict=True)]
 
 
 async def test_a_refused_call_is_left_out_of_its_group() -> None:
     node = Node()
     node.allow("ann", "cy")
     group = Group(node)
-    assert await group.serve(request("ann"), request("bob"), request("cy")) == ["ann", Denied, "cy"]
-    assert group.attempts == [["ann", "cy"]]
+    assert await group.serve(request("ann"), request("bob"), request("cy")) == ["ann", "alone", "cy"]
+    assert group.handled == ["ann", "cy"]
     clients = [SimpleNamespace(caller=node.context(name)) for name in ("ann", "bob")]
     assert [group.together.key(request("ann"), client) for client in clients] == ["key", None]
 
 
-async def test_a_group_goes_on_without_a_caller_who_is_revoked_meanwhile() -> None:
-    node = Node()
-    node.allow("ann", "bob", "cy", "di")
-    group = Group(node, then_allowed=("ann", "cy", "di"))
-    results = await group.serve(request("ann"), request("bob"), request("cy"), request("di", key=""))
-    assert results == ["ann", Denied, "cy", Undecided]
-    assert group.attempts == [["ann", "bob", "cy", "di"], ["ann", "cy"]]
-
-
-async def test_a_revoked_call_of_a_group_that_is_partly_committed_is_not_reported_as_refused() -> None:
-    class PartlyCommitted(Group):
-        async def _handle(self, requests, contexts):
-            try:
-                return await super()._handle(requests, contexts)
-            except RevokedInGroupError as revoked:
-                revoked.is_partly_committed = True
-                raise
-
+async def test_the_calls_of_a_group_that_new_rules_overtake_are_checked_again_alone() -> None:
     node = Node()
     node.allow("ann", "bob")
-    group = PartlyCommitted(node, then_allowed=("ann",))
-    assert await group.serve(request("ann"), request("bob"), request("cy")) == ["ann", Undecided, Denied]
+    assert await Group(node, then_allowed=("ann",)).serve(request("ann"), request("bob", key="")) == ["alone"] * 2
 
 
 # Refusals

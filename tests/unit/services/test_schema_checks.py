@@ -11,7 +11,6 @@ import pytest
 
 from tallystick.errors import Denied, Overloaded, Reason, Refused, Undecided
 from tallystick.v1 import state_pb2
-from tallystick_node.access.active_rules import RevokedInGroupError
 from tallystick_node.core.logs import Append, AppendResult
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Command, Outcome
@@ -186,19 +185,6 @@ async def test_appends_before_a_refusal_by_new_access_rules_are_not_reported_as_
         await place.decide(incremented(1, agent="free"), incremented(1))
     with pytest.raises(Denied):
         await place.decide(incremented(1))
-
-
-async def test_a_group_learns_whether_some_of_its_appends_were_committed_before_new_rules(place: Place) -> None:
-    def revoke_after_the_first() -> None:
-        if place.access.proposed > 1:
-            raise RevokedInGroupError
-
-    apply_each(place.database, place.register(Subject(SubjectKind.STATE, "a"), ANYTHING))
-    place.access.between = revoke_after_the_first
-    for is_partly_committed in (True, False):
-        with pytest.raises(RevokedInGroupError) as revoked:
-            await place.decide(incremented(1, agent="free"), incremented(1))
-        assert revoked.value.is_partly_committed is is_partly_committed
 
 
 async def test_who_waits_for_another_s_turn_does_so_until_its_deadline(place: Place) -> None:

@@ -12,14 +12,14 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from tallystick._util.shield import shield
-from tallystick.errors import Denied, Reason, TallystickError, Undecided
+from tallystick.errors import Denied, Reason, TallystickError
 from tallystick_node.access import limits
-from tallystick_node.access.active_rules import RECHECK, RevokedInGroupError
+from tallystick_node.access.active_rules import RECHECK, ActiveRules
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Guard, Principal, Requirement
 from tallystick_node.access.identity import Credentials, certificate_name
 from tallystick_node.api import calls
-from tallystick_node.api.calls import Context, KnownContext, Method, Together
+from tallystick_node.api.calls import Context, GroupedCall, KnownContext, Method, Together
 from tallystick_node.api.guard.rights import RIGHTS, Row, identity_only
 
 _AUTHORIZATION: Final = "authorization"
@@ -52,10 +52,11 @@ class GuardedMethods:
 
     def together(self, methods: Mapping[str, Together]) -> dict[str, Together]:
         """Return the ways to handle calls together, by path, behind the guard."""
-        return {
-            path: guard_together(path.rpartition("/")[2], RIGHTS[path].requirement, together)
-            for path, together in methods.items()
-        }
+        paths: dict[Together, list[str]] = {}
+        for path, together in methods.items():
+            paths.setdefault(together, []).append(path)
+        guarded = {together: guard_together(self._guard.active, together, shared) for together, shared in paths.items()}
+        return {path: guarded[together] for path, together in methods.items()}
 
     def _guarded(self, path: str, name: str, handler: Any) -> Any:
         row, parse, serialize = RIGHTS.get(path), handler.request_deserializer, handler.response_serializer
@@ -164,95 +165,80 @@ class _GrpcContext(KnownContext):
         raise AssertionError("abort raises")
 
 
-def guard_together(name: str, requirement: Requirement, together: Together) -> Together:
-    """Return the way to handle calls together that checks each of them. A refusal concerns only its own call."""
+def guard_together(active: ActiveRules, together: Together, paths: Sequence[str]) -> Together:
+    """Return the way to handle the calls of these methods together that checks each of them.
 
-    def key(request: Any, client: Any) -> Hashable | None:
-        # A refused call runs alone, so that its time does not reveal whether its agent exists.
-        return together.key(request, client) if client.caller.principal.may(requirement, request) else None
+    A call that may be refused is served alone, and so are all calls of a group that new rules overtake. Refusals
+    therefore have only one implementation, and their time doesn't reveal whether an agent exists.
+    """
+    rows = {path: (path.rpartition("/")[2], RIGHTS[path].requirement, RIGHTS[path].hide) for path in paths}
+    if (key_of := together.key) is None:
+        key = None
+    else:
+        ((_, requirement, _),) = rows.values()
 
-    async def handle(requests: Sequence[Any], contexts: Sequence[Context]) -> Sequence[Any]:
-        calls = [
-            Admission(cast("Principal", cast("Any", context).principal), name, requirement, request)
-            for request, context in zip(requests, contexts, strict=True)
-        ]
-        return await _Group(together, calls, requests, contexts).serve()
+        def key(request: Any, client: Any) -> Hashable | None:
+            return key_of(request, client) if client.caller.principal.may(requirement, request) else None
 
-    return Together(key, handle)
-
-
-class _Group:
-    """`_running` has the indexes of the calls that are still served."""
-
-    def __init__(
-        self, together: Together, calls: Sequence[Admission], requests: Sequence[Any], contexts: Sequence[Context]
-    ) -> None:
-        self._together = together
-        self._calls = calls
-        self._requests = requests
-        self._contexts = contexts
-        self._results: list[Any] = [None] * len(calls)
-        self._running: list[int] = []
-        self._is_partly_committed = False
-
-    async def serve(self) -> list[Any]:
-        """Return a response or an error for each call."""
-        for at, call in enumerate(self._calls):
-            try:
-                call.admit_now()
-                self._running.append(at)
-            except TallystickError as error:
-                self._results[at] = error
-        RECHECK.set(self._recheck)
+    async def handle(requests: Sequence[Any], group: Sequence[GroupedCall]) -> Sequence[Any]:
+        admitted: dict[int, Admission] = {}
+        for at, call in enumerate(group):
+            name, requirement, _ = rows[call.path]
+            admission = Admission(call.principal, name, requirement, requests[at])  # type: ignore[arg-type]
+            if admission.passes():
+                admitted[at] = admission
+            else:
+                call.serve_alone()
+        results: list[Any] = [None] * len(group)
         unfinished = CANCELLED
         try:
-            while self._running:  # each further round has fewer calls
-                await self._round()
+            served = await _under_rules(
+                active, together, [requests[at] for at in admitted], [group[at] for at in admitted]
+            )
+            for at, result in zip(admitted, served, strict=True):
+                results[at], (_, _, hide) = result, rows[group[at].path]
+                if hide is not None and result is not None and not isinstance(result, TallystickError):
+                    hide(requests[at], result, group[at].principal)  # type: ignore[arg-type]
         except Exception:
             unfinished = Reason.INTERNAL
             raise
         finally:
-            for call, result in zip(self._calls, self._results, strict=True):
-                call.end(result.reason if isinstance(result, TallystickError) else unfinished if result is None else OK)
-        return self._results
+            for at, admission in admitted.items():
+                if not group[at].is_alone:
+                    done = results[at]
+                    admission.end(
+                        done.reason if isinstance(done, TallystickError) else unfinished if done is None else OK
+                    )
+        return results
 
-    async def _round(self) -> None:
-        running = self._running
-        try:
-            results = await self._together.handle(
-                [self._requests[at] for at in running], [self._contexts[at] for at in running]
-            )
-        except RevokedInGroupError as revoked:
-            self._is_partly_committed |= revoked.is_partly_committed
-            self._end_unrepeatable()
-            return
-        except TallystickError as error:
-            results = [error] * len(running)
-        for at, result in zip(running, results, strict=True):
-            if self._results[at] is None:
-                self._results[at] = result
-        self._running = []
+    return Together(key, handle)
 
-    def _recheck(self) -> None:
-        is_revoked = False
-        for at in self._running:
-            try:
-                self._calls[at].recheck()
-            except Denied as error:
-                self._results[at], is_revoked = error, True
-        if is_revoked:
-            raise RevokedInGroupError
 
-    def _end_unrepeatable(self) -> None:
-        """Keep the calls that can be handled again. A group may be several proposals, of which some are committed."""
-        for at in self._running:
-            if self._is_partly_committed and isinstance(self._results[at], Denied):
-                self._results[at] = Undecided(f"the write may have been committed; then: {self._results[at].message}")
-            elif self._results[at] is None and getattr(self._requests[at], "idempotency_key", None) == "":
-                self._results[at] = Undecided(
-                    "the access rules changed during this write, which has no idempotency key"
-                )
-        self._running = [at for at in self._running if self._results[at] is None]
+class _RulesChangedError(Exception):
+    """New rules have overtaken a group. It is no `TallystickError`, which a method may take for one call's result."""
+
+
+async def _under_rules(
+    active: ActiveRules, together: Together, requests: Sequence[Any], group: Sequence[GroupedCall]
+) -> Sequence[Any]:
+    """Handle calls that the active rules allow. A group has only one proposal, which newer rules refuse as a whole."""
+    position, is_ended = active.position, False
+
+    def recheck() -> None:
+        if active.position != position and not is_ended:  # Tasks that an ended call has started work for the node.
+            raise _RulesChangedError
+
+    RECHECK.set(recheck)
+    try:
+        return await together.handle(requests, group) if group else ()
+    except _RulesChangedError:
+        for call in group:
+            call.serve_alone()
+        return [None] * len(group)
+    except TallystickError as error:
+        return [error] * len(group)
+    finally:
+        is_ended = True
 
 
 class _GuardedStream(_GrpcContext):
