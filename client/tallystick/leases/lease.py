@@ -509,6 +509,7 @@ class ClaimedLease(Lease):
         held = lease_pb2.LeaseInfo(agent=ref, epoch=epoch, holder=holder, change=lease_pb2.LEASE_CHANGE_ACQUIRED)
         self._info, self._confirmed_s = convert.lease_info(held), sent_s
         self._has_ended = False
+        self.on_lost: Callable[[], None] | None = None
         self._keep()
         # The fence keeps it for good, so that code which outlives the run cannot write without a lease.
         fence.take(self, self._upkeep())
@@ -533,6 +534,9 @@ class ClaimedLease(Lease):
         super().lose()
         if self._keeping is not None:
             self._keeping.cancel()
+        on_lost, self.on_lost = self.on_lost, None
+        if on_lost is not None:
+            on_lost()
 
     async def give_back(self) -> None:
         """Release the lease unless its run has done so, so that another worker need not wait until it expires."""
