@@ -31,6 +31,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._shared.paged_read import PagedRead
 from tallystick._shared.rate_spacing import RateSpacing
+from tallystick._shared.shared_timer import SharedTimer
 from tallystick._util.extras import install_advice
 from tallystick._util.shield import shield
 from tallystick.access import Access
@@ -117,7 +118,7 @@ class Client:
         kind = _traced_calls() if tracing else ClientCalls
         calls = kind(pool, timeout_s=timeout_s, runtime=runtime, token=bearer)
         calls.versions, calls.trackers, calls.store_keys = versions, _trackers(observe), keys
-        calls.running_steps, calls.contexts_session = KeyedLocks(), Session()
+        calls.running_steps, calls.slow_steps, calls.contexts_session = KeyedLocks(), SharedTimer(), Session()
         calls.rate_spacing = RateSpacing()
         calls.guard, calls.has_previews = _guard_of(entries, calls, redact=redact), previews
         calls.before_write = None if calls.guard is None else calls.guard.request

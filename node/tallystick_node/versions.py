@@ -38,6 +38,8 @@ class Since(enum.IntEnum):
     """The retry of a run can have an idempotency key."""
     RUN_EDIT_TURNS = 9
     """The edits that runs make to one context take turns."""
+    WHOLE_STEPS = 9
+    """One command begins and ends a step."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

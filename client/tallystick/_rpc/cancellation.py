@@ -30,6 +30,8 @@ CLOSE_S: Final = 1.0
 SETTLE_S: Final = 1.0
 """How long a later request of the same agent waits for them."""
 
+_LOOK_AGAIN_S: Final = 0.005
+
 _UNWIND_ITERATIONS: Final = 16
 """Iterations of the event loop in which a cancelled task gets to the next thing that it gives back."""
 
@@ -116,6 +118,7 @@ class Background:
         self._ending: dict[asyncio.Task[None], str] = {}
         """Requests whose caller was cancelled, with the names of their agents."""
         self._giving_back: set[asyncio.Task[object]] = set()
+        self._insisting = 0
 
     async def finish[T](
         self, request: Coroutine[object, object, T], give_back: Callable[[T], Awaitable[object]], agent: str = ""
@@ -143,6 +146,19 @@ class Background:
         task.add_done_callback(self._giving_back.discard)
         return await self._answer(task, None, agent)
 
+    async def insist[T](self, send: Callable[[], Coroutine[object, object, T]], agent: str = "") -> T:
+        """Do the same for a request that is safe to repeat. It needs no task, since a cancel sends it again."""
+        self._insisting += 1
+        try:
+            return await send()
+        except asyncio.CancelledError:
+            # It starts at once, so that nothing which the caller does next overtakes it.
+            again = asyncio.Task(send(), loop=asyncio.get_running_loop(), eager_start=True)
+            await self._end(asyncio.create_task(_end(again, None)), agent)
+            raise
+        finally:
+            self._insisting -= 1
+
     async def settle(self, agent: str) -> None:
         """Wait briefly for the requests of this agent whose callers were cancelled."""
         if agent and (earlier := [task for task, name in self._ending.items() if name == agent]):
@@ -155,9 +171,12 @@ class Background:
                 while True:
                     for _ in range(_UNWIND_ITERATIONS):
                         await asyncio.sleep(0)
-                    if not self._ending and not self._giving_back:
+                    if self._ending or self._giving_back:
+                        await asyncio.wait((*self._ending, *self._giving_back))
+                    elif self._insisting:
+                        await asyncio.sleep(_LOOK_AGAIN_S)
+                    else:
                         return
-                    await asyncio.wait((*self._ending, *self._giving_back))
         for task in self._ending:
             task.cancel()
 

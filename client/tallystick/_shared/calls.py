@@ -20,6 +20,7 @@ from tallystick._rpc.calls import Calls
 from tallystick._rpc.session import Session
 from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._shared.rate_spacing import RateSpacing
+from tallystick._shared.shared_timer import SharedTimer
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.leases.lease import ClientLeases
 
@@ -49,6 +50,8 @@ class ClientCalls(Calls):
     """The keys of the client's own files."""
     running_steps: KeyedLocks
     """Held while a step runs, so that a second call of it waits."""
+    slow_steps: SharedTimer
+    """Stores the deferred begins of the steps that take long."""
     rate_spacing: RateSpacing
     contexts_session: Session
     """The newest known revisions at which contexts were created, deleted or changed in the log."""
@@ -83,7 +86,7 @@ class ClientCalls(Calls):
 
     def _leave_loop(self) -> None:
         super()._leave_loop()
-        self.running_steps, self.rate_spacing = KeyedLocks(), RateSpacing()
+        self.running_steps, self.slow_steps, self.rate_spacing = KeyedLocks(), SharedTimer(), RateSpacing()
 
 
 def calls_of(client: Client) -> ClientCalls:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, Callable, Hashable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from typing import Final
-from weakref import WeakValueDictionary
 
 _LONG_WAIT_S: Final = 5.0
 _held: Final[ContextVar[frozenset[tuple[int, Hashable]]]] = ContextVar("tallystick_held_keys", default=frozenset())
@@ -17,7 +17,24 @@ class KeyedLocks:
     """Lets one task at a time use a key. A lock exists only while it is used."""
 
     def __init__(self) -> None:
-        self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._waiting: dict[Hashable, deque[asyncio.Future[None]] | None] = {}
+        """The keys that are held, each with the tasks that wait for it."""
+
+    def take(self, key: Hashable) -> bool:
+        """Hold a key until `release` if it is free, and return whether it was. Unlike `hold`, this isn't reentrant."""
+        if key in self._waiting:
+            return False
+        self._waiting[key] = None
+        return True
+
+    def release(self, key: Hashable) -> None:
+        """Pass a key on to the task that has waited longest."""
+        waiting = self._waiting[key]
+        while waiting:
+            if not (turn := waiting.popleft()).done():
+                turn.set_result(None)
+                return
+        del self._waiting[key]
 
     @asynccontextmanager
     async def hold[KeyT: Hashable](
@@ -31,18 +48,28 @@ class KeyedLocks:
         if entry in _held.get():
             yield
             return
-        lock = self._locks.setdefault(key, new := asyncio.Lock())
-        timer = None
-        if on_long_wait and lock is not new:
-            timer = asyncio.get_running_loop().call_later(_LONG_WAIT_S, on_long_wait, key)
-        try:
-            await lock.acquire()
-        finally:
-            if timer:
-                timer.cancel()
+        if not self.take(key):
+            await self._wait(key, on_long_wait)
         token = _held.set(_held.get() | {entry})
         try:
             yield
         finally:
-            lock.release()
+            self.release(key)
             _held.reset(token)
+
+    async def _wait[KeyT: Hashable](self, key: KeyT, on_long_wait: Callable[[KeyT], None] | None) -> None:
+        loop = asyncio.get_running_loop()
+        waiting = self._waiting[key] = self._waiting[key] or deque()
+        waiting.append(turn := loop.create_future())
+        timer = loop.call_later(_LONG_WAIT_S, on_long_wait, key) if on_long_wait else None
+        try:
+            await turn
+        except BaseException:
+            if turn in waiting:
+                waiting.remove(turn)
+            elif not turn.cancelled():  # The key had just been passed to this task.
+                self.release(key)
+            raise
+        finally:
+            if timer:
+                timer.cancel()

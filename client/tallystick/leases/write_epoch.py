@@ -7,9 +7,11 @@ lease of a run is acquired again instead, unless another client had it meanwhile
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Final, NamedTuple, Protocol
+
+import msgspec
 
 from tallystick.errors import Invalid, Refused, StaleOwner, Unavailable
 
@@ -68,64 +70,71 @@ _NO_UPKEEP: Final = Upkeep()
 
 
 class PauseGate:
-    """While it is closed, no step begins. Those that have begun finish, with their inner steps and writes."""
+    """While it is closed, no step begins. Those that have begun finish, with their inner steps and writes.
 
-    def __init__(self) -> None:
-        self._open = asyncio.Event()
-        self._open.set()
-        self._steps = 0
-        self._writes = 0
+    Attributes:
+        steps, writes: how many have passed it and are still running.
+    """
 
-    @property
-    def is_open(self) -> bool:
-        return self._open.is_set()
+    is_open = True
+    steps = writes = 0
+    _opened: asyncio.Event | None = None
 
     @property
     def is_paused(self) -> bool:
         """Whether nothing runs, and nothing will until the gate is opened."""
-        return not (self.is_open or self._steps > 0 or self._writes)
+        return not (self.is_open or self.steps > 0 or self.writes)
 
     def open(self) -> None:
-        self._open.set()
+        self.is_open, opened, self._opened = True, self._opened, None
+        if opened is not None:
+            opened.set()
 
     def close(self) -> None:
-        self._open.clear()
+        self.is_open = False
 
-    @asynccontextmanager
-    async def step(self, *, may_join: bool) -> AsyncGenerator[None]:
+    def step(self, *, may_join: bool) -> AbstractAsyncContextManager[None]:
         """Wait until an attempt at a step may begin, and count it within the block.
 
         Args:
             may_join: it also begins at a closed gate while another step runs.
         """
-        await self._wait(may_join=may_join)
-        self._steps += 1
-        try:
-            yield
-        finally:
-            self._steps -= 1
+        return _Passage(self, may_join, steps=1)
 
-    @asynccontextmanager
-    async def write(self) -> AsyncGenerator[None]:
+    def write(self) -> AbstractAsyncContextManager[None]:
         """Do the same for a write."""
-        await self._wait(may_join=True)
-        self._writes += 1
-        try:
-            yield
-        finally:
-            self._writes -= 1
+        return _Passage(self, may_join=True, writes=1)
 
     async def rest(self) -> None:
         """Let a long step wait here while the gate is closed. It doesn't count as running meanwhile."""
-        self._steps -= 1
+        self.steps -= 1
         try:
-            await self._wait(may_join=False)
+            await self.wait(may_join=False)
         finally:
-            self._steps += 1
+            self.steps += 1
 
-    async def _wait(self, *, may_join: bool) -> None:
-        while not (self.is_open or (may_join and self._steps > 0)):
-            await self._open.wait()
+    async def wait(self, *, may_join: bool) -> None:
+        """Return when the gate may be passed."""
+        while not (self.is_open or (may_join and self.steps > 0)):
+            self._opened = self._opened or asyncio.Event()
+            await self._opened.wait()
+
+
+class _Passage(msgspec.Struct):
+    gate: PauseGate
+    may_join: bool
+    steps: int = 0
+    writes: int = 0
+
+    async def __aenter__(self) -> None:
+        if not (gate := self.gate).is_open:
+            await gate.wait(may_join=self.may_join)
+        gate.steps += self.steps
+        gate.writes += self.writes
+
+    async def __aexit__(self, *_: object) -> None:
+        self.gate.steps -= self.steps
+        self.gate.writes -= self.writes
 
 
 class WriteEpoch:
@@ -198,7 +207,7 @@ class WriteEpoch:
 
     def deferring_s(self) -> float:
         """Return for how many more seconds a step may run before its begin is stored. See `Upkeep`."""
-        return self._upkeep.deferring_s() if self.is_held else 0.0
+        return self._upkeep.deferring_s() if self._held is not None and self._held.is_held else 0.0
 
     async def raise_epoch(self) -> None:
         """Continue under the next epoch, so that the nodes refuse all writes that are still on their way.
@@ -215,25 +224,30 @@ class WriteEpoch:
         Raises:
             StaleOwner: the lease was lost.
         """
-        if self.gate is None:
-            return await self._send(request, send)
+        if (gate := self.gate) is not None:
+            if not gate.is_open:
+                await self._wait_at(gate, request)
+            gate.writes += 1
+        try:
+            try:
+                return await self._counted(send)
+            except StaleOwner:
+                self.refused(request.epoch)
+                if self._upkeep.acquire_again is None or request.epoch == NO_LEASE:
+                    raise
+            await self._upkeep.acquire_again(request.epoch)
+            request.epoch = self.epoch
+            return await self._counted(send)
+        finally:
+            if gate is not None:
+                gate.writes -= 1
+
+    async def _wait_at(self, gate: PauseGate, request: FencedRequest) -> None:
         held = self._held
         before = NO_LEASE if held is None else held.epoch
-        async with self.gate.write():
-            if held is not None and request.epoch == before:  # the epoch may have been raised after a pause
-                request.epoch = held.epoch
-            return await self._send(request, send)
-
-    async def _send[T](self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
-        try:
-            return await self._counted(send)
-        except StaleOwner:
-            self.refused(request.epoch)
-            if self._upkeep.acquire_again is None or request.epoch == NO_LEASE:
-                raise
-        await self._upkeep.acquire_again(request.epoch)
-        request.epoch = self.epoch
-        return await self._counted(send)
+        await gate.wait(may_join=True)
+        if held is not None and request.epoch == before:  # the epoch may have been raised after a pause
+            request.epoch = held.epoch
 
     async def _counted[T](self, send: Callable[[], Awaitable[T]]) -> T:
         self.undecided_writes += 1

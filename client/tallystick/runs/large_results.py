@@ -64,11 +64,10 @@ class LargeResults:
 
     async def restored(self, text: bytes, timeout_s: float | None = None) -> JSON:
         """Return a stored result as the program gets it: with the secrets that `text` replaced by references."""
-        return cast("JSON", with_stored_shape(await self._resolved(text, timeout_s), text))
+        value = await self._resolved(text, timeout_s) if escaping.may_have_references(text) else decode(text)
+        return cast("JSON", with_stored_shape(value, text))
 
     async def _resolved(self, text: bytes, timeout_s: float | None) -> JSON:
-        if not escaping.may_have_references(text):
-            return decode(text)
         stored = decode(escaping.with_visible_escapes(text))
         return escaping.unescaped(await self._resolver.resolved(stored, timeout_s) if self._resolver else stored)
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol, cast
 from tallystick._model.json import JSON
 from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason, Refused, TallystickError
-from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure, warn_of_wait
+from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure
 from tallystick.runs.identity import ONCE
 from tallystick.runs.previews import preview_of
 from tallystick.runs.recorded_arguments import CallArguments
@@ -143,14 +143,16 @@ class RunLog(Protocol):
 class DeferredBegin:
     """The begin of the first attempt at a step, whose function already runs."""
 
-    def __init__(self, writer: StepRequests, name: str, cause: str) -> None:
+    is_stored = False
+    _storing: asyncio.Lock | None = None
+    _task: asyncio.Task[None] | None = None
+
+    def __init__(self, writer: StepRequests, name: str, cause: str, preview: str = "") -> None:
         self.name: Final = name
         self.cause: Final = cause
-        self.is_stored = False
+        self.preview: Final = preview
         self._writer = writer
         self._since_s = writer.calls.runtime.clock()
-        self._storing = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
 
     @property
     def elapsed_ms(self) -> int:
@@ -159,6 +161,7 @@ class DeferredBegin:
 
     async def store(self) -> None:
         """Store it now. The end may be on its way too: whichever arrives first begins the step."""
+        self._storing = self._storing or asyncio.Lock()
         async with self._storing:
             if not self.is_stored:
                 request = step_pb2.BeginStepRequest(name=self.name, cause=self.cause, elapsed_ms=self.elapsed_ms)
@@ -168,11 +171,12 @@ class DeferredBegin:
 
     async def during(self, work: Awaitable[JSON]) -> JSON:
         """Return the result of the step's function, and store the begin beside it if it takes long."""
-        timer = asyncio.get_running_loop().call_later(BEGIN_AFTER_S, self._start_storing)
+        timer = self._writer.calls.slow_steps
+        timer.call_later(BEGIN_AFTER_S, self._start_storing)
         try:
             return await work
         finally:
-            timer.cancel()
+            timer.cancel(self._start_storing)
             if self._task is not None:
                 self._task.cancel()  # A request that was sent finishes in the background.
 
@@ -184,6 +188,13 @@ class DeferredBegin:
         self._task = asyncio.create_task(store())
 
 
+class _OvertakenError(Exception):
+    """The end of a step was refused for one of `_NOT_OURS`. It is stored as any other, unless it has a result."""
+
+    def __init__(self, result: JSON) -> None:
+        self.result = result
+
+
 class AgentLog:
     """The steps of an agent."""
 
@@ -191,6 +202,7 @@ class AgentLog:
         self.agent = agent
         self._arguments = CallArguments(agent)
         self._steps, self._writer, self.fence = agent.steps, writer, writer.fence
+        self._key = writer.ref.namespace, writer.ref.agent, writer.ref.branch or MAIN
         self._begun: set[str] | None = None
         self._unstored: dict[str, DeferredBegin] = {}
         """The deferred begins of the attempts whose end is not stored, by the name of their step."""
@@ -227,7 +239,7 @@ class AgentLog:
                     raise
             else:
                 return request.epoch if releases_lease else 0
-        await self._store_again(name, None, "")
+        await self._in_two_commits(name, returning(None), repeats=True, change=None, cause="")
         return 0
 
     async def step(
@@ -245,9 +257,17 @@ class AgentLog:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
         writer = self._writer
         preview = preview_of(shown, writer.calls.guard) if shown and writer.calls.has_previews else ""
+        # If a task that an earlier run has left behind still makes this call, the begin waits for it and is looked up.
+        running, key = writer.calls.running_steps, (*self._key, name)
+        if self._note_attempt(name) and may_defer and running.take(key):
+            try:
+                return await self._in_one_commit(DeferredBegin(writer, name, cause, preview), effect)
+            except _OvertakenError as overtaken:
+                effect, repeats = returning(overtaken.result), True
+            finally:
+                running.release(key)
+            self._unstored.pop(name)
         with writer.adding(name, StepExtras(preview)) if preview else nullcontext():
-            if self._note_attempt(name) and may_defer:
-                return await self._in_one_commit(name, lambda: effect(""), cause)
             await self.store_begin(name)  # An attempt that was cancelled counts too.
             if arguments is None or self._steps.loaded(name) is not None:
                 return await self._in_two_commits(name, effect, repeats, change, cause)
@@ -271,32 +291,25 @@ class AgentLog:
         self._begun.add(name)
         return is_first and self.fence.deferring_s() > BEGIN_AFTER_S and not self._writer.calls.closed
 
-    async def _in_one_commit(self, name: str, effect: Callable[[], Awaitable[JSON]], cause: str) -> JSON:
+    async def _in_one_commit(self, begin: DeferredBegin, effect: Effect) -> JSON:
         """Make an attempt whose begin is deferred. It returns and raises what `Agent.step` would."""
-        ref = self._writer.ref
-        async with self._writer.calls.running_steps.hold(
-            (ref.namespace, ref.agent, ref.branch or MAIN, name), warn_of_wait
-        ):
-            begin = self._unstored[name] = DeferredBegin(self._writer, name, cause)
-            with self.fence.renewed_in_step(name):
-                try:
-                    result = await begin.during(effect())
-                except Exception as error:
-                    await self._fail(begin, error, error)
-                    raise
-                return await self._complete(begin, result)
-
-    async def _complete(self, begin: DeferredBegin, result: JSON) -> JSON:
-        results = self._steps.results
-        try:
-            text = results.text(result)
-            await self._end(begin, step_pb2.EndStepRequest(result=await results.store_text(text, None)))
-        except Refused as error:
-            if error.reason in _NOT_OURS:
-                return await self._store_again(begin.name, result, begin.cause)
-            await self._fail(begin, error, not_stored(begin.name, error))
-            raise
-        return await results.restored(text)  # It has passed through JSON, as a kept one has.
+        name, results = begin.name, self._steps.results
+        self._unstored[name] = begin
+        with self.fence.renewed_in_step(name):
+            try:
+                result = await begin.during(effect(""))
+            except Exception as error:
+                await self._fail(begin, error, error)
+                raise
+            try:
+                text = results.text(result)
+                await self._end(begin, step_pb2.EndStepRequest(result=await results.store_text(text, None)))
+            except Refused as error:
+                if error.reason in _NOT_OURS:
+                    raise _OvertakenError(result) from None
+                await self._fail(begin, error, not_stored(name, error))
+                raise
+            return await results.restored(text)  # It has passed through JSON, as a kept one has.
 
     async def _fail(self, begin: DeferredBegin, error: Exception, reason: StepError | Exception) -> None:
         stored = StepError.of(reason, self._steps.results.error)
@@ -305,7 +318,7 @@ class AgentLog:
             await self._end(begin, step_pb2.EndStepRequest(error=message))
 
     async def _end(self, begin: DeferredBegin, request: step_pb2.EndStepRequest) -> None:
-        request.name, request.attempt, request.cause = begin.name, 1, begin.cause
+        request.name, request.attempt, request.cause, request.preview = begin.name, 1, begin.cause, begin.preview
         if not begin.is_stored:
             request.begins, request.elapsed_ms = True, begin.elapsed_ms
         await self._writer.write(lambda node: node.steps.EndStep, request, None)
@@ -437,9 +450,6 @@ class AgentLog:
             begun_seq=step.begun_seq,
             effect_key=step.effect_key,
         )
-
-    async def _store_again(self, name: str, result: JSON, cause: str) -> JSON:
-        return await self.agent.step(name, returning(result), on_ambiguous="retry", on_failed="retry", cause=cause)
 
     async def _refused_operations(self, name: str) -> list[Operation]:
         """Return the operations of a completed step whose change was refused, to try them again.

@@ -8,11 +8,12 @@ the change. The next call that has a change makes it, without the effect and onl
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from functools import partial
+from typing import Any, Final, TypeAlias
 
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
@@ -25,7 +26,7 @@ from tallystick.payloads.payloads import Payloads
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.state import KeptState
 from tallystick.runs.step_values import Step, StepError, StepStatus, step_of
-from tallystick.v1 import common_pb2, state_pb2, step_pb2
+from tallystick.v1 import common_pb2, step_pb2
 
 PAGE: Final = 1000
 """Maximum number of steps in one response."""
@@ -47,6 +48,10 @@ StepOperations: TypeAlias = _Operations | Callable[[JSON], _Operations | Awaitab
 
 REFUSED_CHANGE_BYTES: Final = 256 * 1024
 """Maximum size of a refused change that is stored with the result. Of a larger one, only the refusal is stored."""
+
+_BEGINS: Final = (step_pb2.BeginStepRequest, step_pb2.BeginTurnRequest)
+
+type _Answer = step_pb2.BeginStepResponse | step_pb2.EndStepResponse | step_pb2.TurnResponse
 
 type Migrate = Callable[[Mutation, int | None, float | None], Awaitable[int | None]]
 """Migrates the state for a mutation with an `expected_seq`, within `timeout_s`, and returns the new `expected_seq`."""
@@ -444,7 +449,8 @@ class StepRequests:
             StaleOwner: the lease was lost, and is marked so.
         """
         request.agent.CopyFrom(self.ref)
-        request.idempotency_key = self.calls.key(idempotency_key)
+        key = self.calls.runtime.new_key() if idempotency_key is None else self.calls.key(idempotency_key)
+        request.idempotency_key = key
         request.epoch, request.actor = self.fence.epoch, self.actor
         if (extras := _EXTRAS.get()) is not None and extras[:2] == (self, getattr(request, "name", "")):
             extras[2].add_to(request)
@@ -452,46 +458,59 @@ class StepRequests:
         news = observing.news(*log)
         if news is not None:
             request.observed.CopyFrom(news.message)
-        key = request.idempotency_key
-        begins = isinstance(request, step_pb2.BeginStepRequest | step_pb2.BeginTurnRequest)
 
-        def send() -> Awaitable[AnswerT]:
+        def send() -> Coroutine[object, object, AnswerT]:
             if self.fence.undecided_writes > 1 and timeout_s is None:  # A log's only write waits behind no other run.
-                sending = self.calls.queue_write(method, request, key)
-            else:
-                sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
-            return sending if begins else self.calls.background.complete(sending, self.ref.agent)
+                return self.calls.queue_write(method, request, key)
+            return self.calls.write(method, request, key=key, timeout_s=timeout_s)
 
+        begins = isinstance(request, _BEGINS)
         kept_seq, sent_writes = self.kept_state.seq, self.fence.sent_writes + 1
-        has_call = isinstance(request, step_pb2.BeginStepRequest) and bool(request.call)
         try:
-            answer = await self.fence.send(request, send)
+            answer = await self.fence.send(
+                request, send if begins else partial(self.calls.background.insist, send, self.ref.agent)
+            )
         except Conflict as error:
-            if has_call and error.reason is Reason.SEQ_CONFLICT:
+            if getattr(request, "call", b"") and error.reason is Reason.SEQ_CONFLICT:
                 raise LogHasMovedError(error.message) from None
             raise
-        first_seq = seq = _written_seq(answer)
-        if has_call and seq:
-            first_seq -= 1
-            self.kept_state.saw_entry(first_seq)
-        if isinstance(answer, step_pb2.EndStepResponse) and getattr(request, "begins", False):
-            begun_seq = answer.step.begun_seq
-            self.kept_state.saw_entry(begun_seq)
-            first_seq -= begun_seq == seq - 1
-        if isinstance(answer, step_pb2.BeginStepResponse) and answer.granted:  # also if the first answer was lost
-            self.kept_state.saw_begin(answer.step.begun_seq, kept_seq)
-        elif seq:
-            changes: Iterable[state_pb2.Operation]
-            changes = request.operations if isinstance(request, step_pb2.CompleteStepRequest) else []
-            self.kept_state.saw_entry(seq, [convert.operation(each) for each in changes])
-        if self.ended_seqs is not None and isinstance(answer, step_pb2.EndStepResponse):
-            self.ended_seqs[answer.step.name] = answer.step.ended_seq
+        first_seq, seq = self._saw(request, answer, kept_seq)
         if seq:
             self._last_entry = (seq, sent_writes)
-            observing.record_carried(*log, news)
+            if news is not None:
+                observing.record_carried(*log, news)
             observing.record_write(*log, first_seq, seq, b"")
-        self.calls.session.saw(answer.revision if isinstance(answer, step_pb2.TurnResponse) else answer.step.revision)
         return answer
+
+    def _saw(self, request: Any, answer: _Answer, kept_seq: int | None) -> tuple[int, int]:
+        """Record an answer, and return the first and last seq of the adjacent entries that its request has written.
+
+        Both are 0 if a retry or another client's step has made the write unnecessary.
+        """
+        kept = self.kept_state
+        if isinstance(answer, step_pb2.TurnResponse):
+            self.calls.session.saw(answer.revision)
+            if seq := 0 if answer.replayed else answer.seq:
+                kept.saw_entry(seq)
+            return seq, seq
+        step = answer.step
+        self.calls.session.saw(step.revision)
+        if isinstance(answer, step_pb2.BeginStepResponse):
+            first_seq = seq = step.begun_seq if answer.granted and not answer.replayed else 0
+            if seq and request.call:
+                kept.saw_entry(first_seq := seq - 1)
+            if answer.granted:  # also if the first answer was lost
+                kept.saw_begin(step.begun_seq, kept_seq)
+            return first_seq, seq
+        if self.ended_seqs is not None:
+            self.ended_seqs[step.name] = step.ended_seq
+        first_seq = seq = 0 if answer.replayed else step.ended_seq
+        if getattr(request, "begins", False):
+            kept.saw_entry(step.begun_seq)
+            first_seq -= step.begun_seq == seq - 1
+        if seq:
+            kept.saw_entry(seq, [convert.operation(each) for each in getattr(request, "operations", ())])
+        return first_seq, seq
 
 
 INPUT_DIGEST: Final[ContextVar[tuple[str, bytes]]] = ContextVar("tallystick_input_digest", default=("", b""))
@@ -500,19 +519,6 @@ INPUT_DIGEST: Final[ContextVar[tuple[str, bytes]]] = ContextVar("tallystick_inpu
 _EXTRAS: Final[ContextVar[tuple[StepRequests, str, StepExtras] | None]] = ContextVar(
     "tallystick_step_extras", default=None
 )
-
-
-def _written_seq(answer: step_pb2.BeginStepResponse | step_pb2.EndStepResponse | step_pb2.TurnResponse) -> int:
-    """Return the seq of the written mutation; 0 if a retry or another client's step made the write unnecessary."""
-    match answer:
-        case step_pb2.BeginStepResponse(granted=True, replayed=False):
-            return answer.step.begun_seq
-        case step_pb2.EndStepResponse(replayed=False):
-            return answer.step.ended_seq
-        case step_pb2.TurnResponse(replayed=False):
-            return answer.seq
-        case _:
-            return 0
 
 
 @dataclass(frozen=True, slots=True)

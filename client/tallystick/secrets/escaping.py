@@ -27,7 +27,7 @@ _SIGNS: Final = (b"{{secret", b"$secret", b"u0073ecret", START_UTF8)  # Bytes ma
 
 def may_have_references(text: bytes) -> bool:
     """Return False if JSON text surely has no reference, escaped or not."""
-    return any(each in text for each in _SIGNS)
+    return any(map(text.__contains__, _SIGNS))
 
 
 def escaped(value: Any) -> Any:

@@ -283,7 +283,9 @@ class EndStepRequest(_message.Message):
     epoch: _builtins.int
     actor: _builtins.str
     begins: _builtins.bool
-    """Begin the step in the same commit, unless it has begun. Only for attempt 1 of a step that is safe to repeat."""
+    """Begin the step in the same commit, unless it has begun. Only for attempt 1 of a step that is safe to repeat.
+    Once all nodes are upgraded from 0.4.0, a retry is recognized by its epoch, name and content, and not by its key.
+    """
     elapsed_ms: _builtins.int
     """with `begins`: as in BeginStepRequest"""
     releases_lease: _builtins.bool

@@ -6,6 +6,7 @@ change of the state is validated as an append is.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from tallystick._model.step_names import is_note
@@ -27,10 +28,11 @@ from tallystick_node.core.steps import (
     StepRecord,
     StepResult,
     StepStatus,
+    StoreStep,
     TurnResult,
     effect_key,
 )
-from tallystick_node.core.types import Refusal, Target
+from tallystick_node.core.types import Mutation, Refusal, Target
 from tallystick_node.encoding.commands import batch_commands, encode_command, encode_request
 from tallystick_node.encoding.steps import (
     Failure,
@@ -38,6 +40,7 @@ from tallystick_node.encoding.steps import (
     completed_mutation,
     failed_mutation,
     failure_of,
+    first_begin,
     preview_of,
     refused_change_of,
     result_of,
@@ -53,6 +56,8 @@ from tallystick_node.versions import Since
 
 type _EndCommand = EndStep
 """Within the servicer, `EndStep` is the name of a method."""
+
+type _EndWrite = calls.Write[StepResult, step_pb2.EndStepResponse]
 
 type WriteRequest = (
     step_pb2.BeginStepRequest
@@ -80,10 +85,22 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         self._checks = checks
         self._replica = replica
 
+    def writes(self) -> dict[str, calls.Prepare]:
+        return {
+            "/tallystick.v1.StepService/BeginStep": self._begin,
+            "/tallystick.v1.StepService/EndStep": self._single_end,
+            "/tallystick.v1.StepService/CompleteStep": self._unvalidated_completion,
+        }
+
     @calls.unary
     async def BeginStep(self, request: step_pb2.BeginStepRequest, context: Context) -> step_pb2.BeginStepResponse:
         """Begin an attempt at a step. If the step is running or completed, return it unchanged."""
-        target, name, timeout_s = messages.target(request.agent), request.name, calls.timeout_s(context)
+        return await self._commit(self._begin(request, context), context)
+
+    def _begin(
+        self, request: step_pb2.BeginStepRequest, context: Context
+    ) -> calls.Write[StepResult, step_pb2.BeginStepResponse]:
+        target, name = messages.target(request.agent), request.name
         mutation = step_begun_mutation(
             name, request.retry_of + 1, request.input_digest, request.cause, _observed(request)
         )
@@ -100,9 +117,11 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             elapsed_ms=request.elapsed_ms,
             call=call_mutation(request.call) if request.call else None,
         )
-        done = await self._log.submit(command, timeout_s, StepResult, key=request.idempotency_key)
+        return calls.Write(command, StepResult, partial(self._begun, target), request.idempotency_key)
+
+    def _begun(self, target: Target, done: StepResult, header: common_pb2.ResponseHeader) -> step_pb2.BeginStepResponse:
         return step_pb2.BeginStepResponse(
-            header=self._headers.make(),
+            header=header,
             step=self._step(target, done.record, done.end),
             granted=done.is_granted,
             replayed=done.replayed,
@@ -111,8 +130,27 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
 
     @calls.unary
     async def EndStep(self, request: step_pb2.EndStepRequest, context: Context) -> step_pb2.EndStepResponse:
+        if (write := self._single_end(request, context)) is not None:
+            return await self._commit(write, context)
+        command = self._end_command(request, context)
+        done = await self._end_in_batch(request, command, calls.timeout_s(context))
+        return self._ended(command.target, done, self._headers.make())
+
+    def _single_end(self, request: step_pb2.EndStepRequest, context: Context) -> _EndWrite | None:
+        """Return the write of a request that needs only one command."""
+        if request.releases_lease or (request.begins and self._log.version < Since.WHOLE_STEPS):
+            return None
+        command, key = self._end_command(request, context), "" if request.begins else request.idempotency_key
+        return calls.Write(command, StepResult, partial(self._ended, command.target), key)
+
+    def _ended(self, target: Target, done: StepResult, header: common_pb2.ResponseHeader) -> step_pb2.EndStepResponse:
+        step = self._step(target, done.record, None)
+        return step_pb2.EndStepResponse(header=header, step=step, replayed=done.replayed)
+
+    def _end_command(self, request: step_pb2.EndStepRequest, context: Context) -> _EndCommand | StoreStep:
+        """Return the command that ends a step. With `begins`, it also begins the step if all members can read that."""
         name, attempt, cause, observed = request.name, request.attempt, request.cause, _observed(request)
-        match request.WhichOneof("end"):
+        match end := request.WhichOneof("end"):
             case "result":
                 mutation = completed_mutation(name, attempt, request.result, cause, observed, preview=request.preview)
             case "error":
@@ -120,44 +158,37 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
                 mutation = failed_mutation(name, attempt, failure, cause, observed, preview=request.preview)
             case _:
                 raise Invalid("a step must end with either a result or an error", metadata={"field": "end"})
-        command = EndStep(
-            time_unix_ms=self._log.unix_ms(),
-            target=messages.target(request.agent),
-            name=name,
-            attempt=attempt,
-            has_failed=request.HasField("error"),
-            mutation=mutation,
-            epoch=request.epoch,
-            actor=calls.actor(context, request.actor),
-            is_note=is_note(name) and self._log.version >= Since.NOTES_ARE_NO_PROGRESS,
-        )
-        if request.begins or request.releases_lease:
-            done = await self._end_in_batch(request, command, calls.timeout_s(context))
-        else:
-            done = await self._log.submit(command, calls.timeout_s(context), StepResult, key=request.idempotency_key)
-        step = self._step(command.target, done.record, None)
-        return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
-
-    async def _end_in_batch(self, request: step_pb2.EndStepRequest, end: _EndCommand, timeout_s: float) -> StepResult:
-        """Commit the end of a step in one entry with its begin before it, or the release of the lease after it.
-
-        Those two need no keys, since they change nothing if they are repeated.
-        """
-        if not end.epoch or (request.begins and end.attempt != 1):
+        epoch, version, has_failed = request.epoch, self._log.version, end == "error"
+        if (request.begins and attempt != 1) or (not epoch and (request.begins or request.releases_lease)):
             raise Invalid(
                 "`begins` and `releases_lease` need the epoch of a lease, and `begins` is only for attempt 1",
                 metadata={"field": "begins" if request.begins else "releases_lease"},
             )
+        now_ms, target, actor = self._log.unix_ms(), messages.target(request.agent), calls.actor(context, request.actor)
+        as_note = is_note(name) and version >= Since.NOTES_ARE_NO_PROGRESS
+        if request.begins and version >= Since.WHOLE_STEPS:
+            begin = first_begin(name, cause)
+            return StoreStep(
+                now_ms, target, name, begin, mutation, has_failed, epoch, actor, request.elapsed_ms, is_note=as_note
+            )
+        return EndStep(now_ms, target, name, attempt, has_failed, mutation, epoch=epoch, actor=actor, is_note=as_note)
+
+    async def _end_in_batch(
+        self, request: step_pb2.EndStepRequest, end: _EndCommand | StoreStep, timeout_s: float
+    ) -> StepResult:
+        """Commit the end of a step in one entry with the release of the lease after it, or its begin before it.
+
+        Those two need no keys, since they change nothing if they are repeated.
+        """
         now_ms, target, epoch, actor = end.time_unix_ms, end.target, end.epoch, end.actor
-        commands = [encode_request(end, request.idempotency_key)]
-        if request.begins:
-            mutation = step_begun_mutation(end.name, 1, b"", request.cause)
+        commands = [encode_request(end, request.idempotency_key) if isinstance(end, EndStep) else encode_command(end)]
+        if has_begin := request.begins and isinstance(end, EndStep):
             begin = BeginStep(
                 now_ms,
                 target,
                 end.name,
                 0,
-                mutation,
+                Mutation(first_begin(end.name, request.cause), ()),
                 epoch=epoch,
                 actor=actor,
                 has_named_effect=True,
@@ -168,7 +199,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             commands.append(encode_command(ReleaseLease(now_ms, target, epoch, actor)))
         (batch,) = batch_commands(commands)
         outcomes = await self._log.propose(batch, timeout_s)
-        ended = outcomes[request.begins]
+        ended = outcomes[has_begin]
         # A refused begin says why there is no step to end.
         is_cause = isinstance(ended, Refusal) and isinstance(outcomes[0], Refusal)
         return unwrap_outcome(outcomes[0] if is_cause else ended, StepResult)
@@ -176,9 +207,23 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
     @calls.unary
     async def CompleteStep(self, request: step_pb2.CompleteStepRequest, context: Context) -> step_pb2.EndStepResponse:
         """End the current attempt at a step with its result, and change the state in the same entry."""
+        command, key, timeout_s = self._completion(request, context), request.idempotency_key, calls.timeout_s(context)
+        if request.operations:
+            done = await self._checks.end_step(command, key, timeout_s)
+        else:
+            done = await self._log.submit(command, timeout_s, StepResult, key=key)
+        return self._ended(command.target, done, self._headers.make())
+
+    def _unvalidated_completion(self, request: step_pb2.CompleteStepRequest, context: Context) -> _EndWrite | None:
+        """Return the write of a request in a namespace without schemas. The core refuses it if one comes first."""
+        if self._log.read_or_stop(partial(self._reads.registry.position, request.agent.namespace)):
+            return None
+        command = self._completion(request, context)
+        return calls.Write(command, StepResult, partial(self._ended, command.target), request.idempotency_key)
+
+    def _completion(self, request: step_pb2.CompleteStepRequest, context: Context) -> _EndCommand:
         if request.operations and request.refused_change:
             raise Invalid("a change is either made or refused", metadata={"field": "refused_change"})
-        timeout_s = calls.timeout_s(context)
         mutation = completed_mutation(
             request.name,
             request.attempt,
@@ -190,7 +235,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             refused_change=request.refused_change,
             preview=request.preview,
         )
-        command = EndStep(
+        return EndStep(
             time_unix_ms=self._log.unix_ms(),
             target=messages.target(request.agent),
             name=request.name,
@@ -202,12 +247,6 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
             is_change_refused=bool(request.refused_change),
         )
-        if request.operations:
-            done = await self._checks.end_step(command, request.idempotency_key, timeout_s)
-        else:
-            done = await self._log.submit(command, timeout_s, StepResult, key=request.idempotency_key)
-        step = self._step(command.target, done.record, None)
-        return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
 
     @calls.unary
     async def GetStep(self, request: step_pb2.GetStepRequest, context: Context) -> step_pb2.GetStepResponse:
@@ -282,7 +321,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         return response
 
     def _step(self, target: Target, record: StepRecord, end: MutationEvent | None) -> step_pb2.StepInfo:
-        info = _info(record, effect_key=effect_key(self._replica.effects_id, target, record))
+        info = _info.compiled(record, effect_key=effect_key(self._replica.effects_id, target, record))
         if end is not None and record.status.is_completed:
             info.result, info.refused_change = result_of(end.raw, record), refused_change_of(end.raw, record)
         elif end is not None:

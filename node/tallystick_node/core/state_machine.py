@@ -126,6 +126,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(leases.ExpireLease, leases.expire_lease),
         _command(steps.BeginStep, steps.begin_step),
         _command(steps.EndStep, steps.end_step, is_note=Since.NOTES_ARE_NO_PROGRESS),
+        _command(steps.StoreStep, steps.store_step, Since.WHOLE_STEPS),
         _command(steps.BeginTurn, steps.begin_turn),
         _command(steps.EndTurn, steps.end_turn),
         _command(branches.Fork, branches.fork),

@@ -2,6 +2,7 @@
 
 - Of concurrent requests to start an attempt, one is granted. A new attempt names the one that it follows.
 - An attempt ends once. A completed step never starts again.
+- A quick step of a run begins and ends with one command, which appends the same two mutations.
 - A log has at most one open turn. Ending or abandoning it requires its seq.
 - Each change appends a mutation to the log. The one that completes a step may also change the state.
 """
@@ -14,17 +15,19 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+import msgspec
+
 from tallystick.errors import Conflict, NotFound, Reason, Refused
 from tallystick_node.core import checks, leases, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.idempotency import find_replayed, new_log, remember_key
 from tallystick_node.core.logs import MutationEvent, apply_mutations, chain_mutations, next_log_record
-from tallystick_node.core.types import Applied, LogRecord
+from tallystick_node.core.types import Applied, LogRecord, Mutation
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
-    from tallystick_node.core.types import Idempotency, Mutation, Target
+    from tallystick_node.core.types import Idempotency, Target
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +95,34 @@ class EndStep:
         checks.check_target(self.target)
         checks.check_actor(self.actor)
         checks.check_idempotency(self.idempotency)
+
+
+@dataclass(frozen=True, slots=True)
+class StoreStep:
+    """Begin the first attempt at a step, unless that has begun, and end it. The state doesn't change.
+
+    It needs no idempotency key. Only the holder of a lease sends it, so a retry has the same epoch, name and end.
+
+    Attributes:
+        begin: the serialized mutation that begins the attempt. It has no observations and refers to no payload.
+        mutation, has_failed, is_note: as in `EndStep`.
+        elapsed_ms: as in `BeginStep`.
+    """
+
+    time_unix_ms: int
+    target: Target
+    name: str
+    begin: bytes
+    mutation: Mutation
+    has_failed: bool
+    epoch: int
+    actor: str = ""
+    elapsed_ms: int = 0
+    is_note: bool = False
+
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,8 +216,7 @@ class TurnRecord:
     ended_position: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class StepResult:
+class StepResult(msgspec.Struct, frozen=True):
     """The newest attempt at a step.
 
     Attributes:
@@ -263,11 +293,9 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
     elif record.status.is_completed or record.attempt != command.retry_of:
         return _current_attempt(tables, record)
     checks.check_expected_seq(command.expected_seq, log.seq)
-    before: tuple[MutationEvent, ...] = ()
-    if command.call is not None:  # The begin after it cannot be refused, since it refers to no payload.
-        before = (_record(tables, log, replace(command, mutation=command.call, idempotency=None)),)
-        log = checks.find_log(tables, command.target)
-    event = _record(tables, log, command)
+    mutations = (command.mutation,) if command.call is None else (command.call, command.mutation)
+    events = _append(tables, log, command, mutations, command.idempotency)
+    event = events[-1]
     begun = StepRecord(
         name=command.name,
         attempt=command.retry_of + 1,
@@ -280,7 +308,7 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
         epoch=command.epoch,
     )
     tables.steps.save(log.number, begun)
-    return Applied(StepResult(event.position, begun, is_granted=True), (*before, event))
+    return Applied(StepResult(event.position, begun, is_granted=True), events)
 
 
 def end_step(tables: Tables, command: EndStep) -> Applied:
@@ -316,6 +344,51 @@ def end_step(tables: Tables, command: EndStep) -> Applied:
     tables.steps.save(log.number, ended)
     is_progress = ended.status.is_completed and not command.is_note
     return Applied(StepResult(event.position, ended, is_granted=False, end=event, is_progress=is_progress), (event,))
+
+
+def store_step(tables: Tables, command: StoreStep) -> Applied:
+    log = tables.log(command.target)
+    if log is not None and (record := tables.steps.newest(log, command.name)) is not None:
+        return _end_known(tables, command, record)
+    log = log or new_log(tables, command.target, None, command.time_unix_ms)
+    leases.check_epoch(tables, command.target, command.epoch)
+    events = begin, end = _append(tables, log, command, (Mutation(command.begin, ()), command.mutation))
+    record = StepRecord(
+        name=command.name,
+        attempt=1,
+        status=StepStatus.FAILED if command.has_failed else StepStatus.COMPLETED,
+        effect_origin=_named_effect_origin(tables, log, command.name),
+        begun_seq=begin.seq,
+        begun_position=begin.position,
+        begun_unix_ms=max(0, begin.time_unix_ms - command.elapsed_ms),
+        actor=command.actor,
+        epoch=command.epoch,
+        ended_seq=end.seq,
+        ended_position=end.position,
+        ended_unix_ms=end.time_unix_ms,
+    )
+    tables.steps.save(log.number, record)
+    is_progress = not (command.has_failed or command.is_note)
+    return Applied(StepResult(end.position, record, is_granted=False, end=end, is_progress=is_progress), events)
+
+
+def _end_known(tables: Tables, command: StoreStep, record: StepRecord) -> Applied:
+    """Answer a retry, or end a step whose begin has overtaken this command."""
+    end = _end_of(tables, record)
+    if end is not None and record.epoch == command.epoch and end.raw == command.mutation.raw:
+        return Applied(StepResult(end.position, record, is_granted=False, end=end, replayed=True))
+    only_end = EndStep(
+        command.time_unix_ms,
+        command.target,
+        command.name,
+        attempt=1,
+        has_failed=command.has_failed,
+        mutation=command.mutation,
+        epoch=command.epoch,
+        actor=command.actor,
+        is_note=command.is_note,
+    )
+    return end_step(tables, only_end)
 
 
 def begin_turn(tables: Tables, command: BeginTurn) -> Applied:
@@ -357,13 +430,13 @@ def effect_key(effects_id: bytes, target: Target, record: StepRecord) -> str:
 
 
 def _effect_origin(tables: Tables, log: LogRecord, command: BeginStep, begun: MutationEvent) -> int:
-    """Return the origin of the effect key for a step that begins on this log for the first time.
+    """Return the origin of the effect key for a step that begins on this log for the first time."""
+    return _named_effect_origin(tables, log, command.name) if command.has_named_effect else begun.position
 
-    If it began on another branch before version 2 of the cluster, the service knows the key that it got there.
-    """
-    if not command.has_named_effect:
-        return begun.position
-    return tables.steps.old_effect_origin(log, command.name) or -tables.deletion_count(command.target)
+
+def _named_effect_origin(tables: Tables, log: LogRecord, name: str) -> int:
+    """If the step began on another branch before version 2 of the cluster, the service knows the key from there."""
+    return tables.steps.old_effect_origin(log, name) or -tables.deletion_count(log.target)
 
 
 def _current_attempt(tables: Tables, record: StepRecord, begun_position: int = 0) -> Applied:
@@ -420,34 +493,49 @@ def _log_or_new(tables: Tables, command: BeginStep | BeginTurn) -> LogRecord:
     return log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
 
 
-def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEvent:
-    """Append the command's mutation to the log, and apply its operations.
+def _record(tables: Tables, log: LogRecord, command: EndStep | BeginTurn | EndTurn) -> MutationEvent:
+    """Append the command's mutation to the log. Raises as `_append`."""
+    if isinstance(command, EndStep) and command.mutation.operations:
+        schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
+        checks.check_expected_seq(command.expected_seq, log.seq)
+    return _append(tables, log, command, (command.mutation,), command.idempotency)[0]
+
+
+def _append(
+    tables: Tables,
+    log: LogRecord,
+    command: StepCommand | StoreStep,
+    mutations: tuple[Mutation, ...],
+    key: Idempotency | None = None,
+) -> tuple[MutationEvent, ...]:
+    """Append mutations to the log. Only the last one can have operations and observations, and it gets the key.
 
     Raises:
         Refused: a payload does not exist, or the state cannot be changed so; nothing was changed.
     """
-    mutations: tuple[Mutation, ...] = (command.mutation,)
-    changes_state = isinstance(command, EndStep) and bool(command.mutation.operations)
-    if isinstance(command, EndStep) and changes_state:
-        schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
-        checks.check_expected_seq(command.expected_seq, log.seq)
-    payloads.check_mutations(tables, command.target.namespace, mutations)
-    new_versions = schemas.find_version_changes(tables, log, mutations) if changes_state else ()
+    last, has_payloads = mutations[-1], mutations[0].payloads or mutations[-1].payloads
+    if has_payloads:
+        payloads.check_mutations(tables, command.target.namespace, mutations)
     document = tables.document(log) if log.number <= tables.last_log else EditableState.empty()
-    try:
-        mutations = apply_mutations(document, mutations)
-    except Refused:
-        document.rollback()
-        raise
-    document.commit()
-    (event,) = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, mutations)
-    log = remember_key(tables, log, command.idempotency, event.position, len(mutations))
-    tables.add_mutations(log.number, [event])
-    record_observations(tables, log, mutations, [event])
-    schemas.save_version_changes(tables, log.number, new_versions)
-    tables.save_log(next_log_record(log, event, mutations, document), document)
-    payloads.add_mutation_references(tables, log.number, [event], mutations)
-    return event
+    if last.operations:
+        new_versions = schemas.find_version_changes(tables, log, mutations)
+        try:
+            mutations = apply_mutations(document, mutations)
+        except Refused:
+            document.rollback()
+            raise
+        document.commit()
+    events = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, mutations)
+    log = remember_key(tables, log, key, events[-1].position, 1)
+    tables.add_mutations(log.number, events)
+    if last.observed:
+        record_observations(tables, log, mutations, events)
+    if last.operations:
+        schemas.save_version_changes(tables, log.number, new_versions)
+    tables.save_log(next_log_record(log, events[-1], mutations, document), document)
+    if has_payloads:
+        payloads.add_mutation_references(tables, log.number, events, mutations)
+    return tuple(events)
 
 
 def step_not_found(name: str) -> NotFound:

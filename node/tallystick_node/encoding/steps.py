@@ -20,6 +20,7 @@ from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.checks import check_bytes, check_name, check_number
 from tallystick_node.core.json_values import parse_json
+from tallystick_node.core.payloads import may_name_payloads
 from tallystick_node.core.steps import StepRecord, StepStatus
 from tallystick_node.core.types import Mutation, Operation
 from tallystick_node.encoding.errors import Malformed
@@ -69,6 +70,12 @@ def step_begun_mutation(
     if input_digest:
         payload["input_digest"] = input_digest.hex()
     return _mutation(STEP_BEGUN, orjson.dumps(payload), cause, observed)
+
+
+def first_begin(name: str, cause: str) -> bytes:
+    """Return the bytes of `step_begun_mutation` for a first attempt whose end has had its name and cause checked."""
+    payload = orjson.dumps({"step": name, "attempt": 1})
+    return state_pb2.Mutation(kind=STEP_BEGUN, payload=payload, cause=cause).SerializeToString()
 
 
 def input_digest_of(raw: bytes) -> bytes:
@@ -281,6 +288,8 @@ def _mutation(
     check_bytes("cause", cause.encode(), limits.CAUSE_BYTES)
     seen = admit_observed(observed) if observed is not None else None
     message = state_pb2.Mutation(kind=kind, payload=payload, cause=cause, observed=observed)
+    if not (operations or may_name_payloads(payload)):
+        return Mutation(serialize_mutation(message), (), observed=seen)
     admitted: tuple[Operation, ...] = ()
     if operations:
         admitted = admit_operations(operations)

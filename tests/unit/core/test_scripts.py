@@ -7,7 +7,7 @@ Commands: `append AGENT [key=K] [fp=F] [seq=N] [epoch=E] [time=T] [branch=B] [ta
 where an operation is `set:/path:json` and `;` begins the next mutation; `checkpoint AGENT NAME [...]`;
 `delete AGENT [...]`; `state AGENT`.
 Steps: `begin AGENT STEP [retry=ATTEMPT] [named=1]`; `complete AGENT STEP ATTEMPT RESULT [OPERATION ...]`, and
-`postpone` if its change was refused; `fail AGENT STEP ATTEMPT ERROR`;
+`postpone` if its change was refused; `fail AGENT STEP ATTEMPT ERROR`; `store AGENT STEP RESULT`, or `error` as that;
 `turn AGENT [abandons=SEQ]`; `endturn AGENT SEQ`; each with options as an append.
 Contexts: `create NAME guid=G [seed=S] [schema=S]`; `remove NAME [guid=G]`; `writers ACTOR COUNT`; `seal G EPOCH`;
 `extend G PREVIOUS SCHEMA`;
@@ -51,7 +51,16 @@ from tallystick_node.core.payloads import ChunksResult, CollectResult, PayloadRe
 from tallystick_node.core.retention import CompactResult, PinResult, RetentionResult
 from tallystick_node.core.schemas import SchemaResult
 from tallystick_node.core.state_machine import Command, apply
-from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand, StepResult, TurnResult
+from tallystick_node.core.steps import (
+    BeginStep,
+    BeginTurn,
+    EndStep,
+    EndTurn,
+    StepCommand,
+    StepResult,
+    StoreStep,
+    TurnResult,
+)
 from tallystick_node.core.teams import TeamCheckpointDeleteResult, TeamCheckpointResult
 from tallystick_node.core.transactions import Transact, TransactionResult
 from tallystick_node.core.types import MAIN, Applied, Idempotency, Mutation, Operation, OperationKind, Refusal, Target
@@ -72,7 +81,7 @@ from tests.unit.core.script_teams import TEAM_VERBS, show_cut, show_team, show_t
 
 SCRIPTS = sorted((Path(__file__).parents[2] / "recorded" / "core").glob("*.txt"))
 
-STEP_VERBS = {"begin", "complete", "postpone", "fail", "turn", "endturn"}
+STEP_VERBS = {"begin", "store", "complete", "postpone", "fail", "turn", "endturn"}
 CONTEXT_VERBS = {"create", "remove", "writers", "extend", "seal", "epoch", "version"}
 
 
@@ -260,13 +269,15 @@ def _command(verb: str, agent: str, words: list[str]) -> Command:
     return DeleteAgent(time_unix_ms, target, idempotency, expected_seq, epoch=epoch)
 
 
-def _step_command(verb: str, common: Append, words: list[str], named: int) -> StepCommand:
+def _step_command(verb: str, common: Append, words: list[str], named: int) -> StepCommand | StoreStep:
     """`named`: the attempt or the turn that it follows. `common`: what all of them have."""
     mutation = Mutation(" ".join([verb, *words]).encode(), ())
     time_unix_ms, target, key, epoch = common.time_unix_ms, common.target, common.idempotency, common.epoch
     match verb:
         case "begin":
             return BeginStep(time_unix_ms, target, words[0], named, mutation, key, epoch, "me")
+        case "store":
+            return StoreStep(time_unix_ms, target, words[0], b"begin", mutation, words[1] == "error", epoch, "me")
         case "complete" | "postpone" | "fail":
             for changed in _mutations(words[3:]):
                 mutation = mutation._replace(operations=changed.operations)

@@ -43,7 +43,7 @@ from tallystick_node.core.retention import (
     SetRetention,
 )
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind
-from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
+from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StoreStep
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import LogRecord, RememberedKey, Target
@@ -112,6 +112,7 @@ SAMPLES = [
     ExpireLease(7, LOG, 2, 3),
     BeginStep(7, LOG, "s", 1, step_begun_mutation("s", 2, b"input", "why", READ), KEY, 3, "me", True, 4, 5, COMPLETED),
     EndStep(7, LOG, "s", 2, True, COMPLETED, KEY, 3, "me", 4, 5, HASH, True, True),
+    StoreStep(7, LOG, "s", step_begun_mutation("s", 1, b"", "why").raw, COMPLETED, True, 3, "me", 4, True),
     BeginTurn(7, LOG, 2, turn_begun_mutation(2, b"1", "why", READ), KEY, 3, "me"),
     EndTurn(7, LOG, 2, turn_ended_mutation(2, b"1", "why", READ), KEY, 3, "me"),
     Fork(7, LOG, "c", 2, KEY, "me"),

@@ -174,6 +174,7 @@ class Command(_message.Message):
     DELETE_BRANCH_FIELD_NUMBER: _builtins.int
     BEGIN_STEP_FIELD_NUMBER: _builtins.int
     END_STEP_FIELD_NUMBER: _builtins.int
+    STORE_STEP_FIELD_NUMBER: _builtins.int
     TRANSACT_FIELD_NUMBER: _builtins.int
     BEGIN_TURN_FIELD_NUMBER: _builtins.int
     END_TURN_FIELD_NUMBER: _builtins.int
@@ -256,6 +257,8 @@ class Command(_message.Message):
     def begin_step(self) -> Global___BeginStep: ...
     @_builtins.property
     def end_step(self) -> Global___EndStep: ...
+    @_builtins.property
+    def store_step(self) -> Global___StoreStep: ...
     @_builtins.property
     def transact(self) -> Global___Transact: ...
     @_builtins.property
@@ -354,6 +357,7 @@ class Command(_message.Message):
         delete_branch: Global___DeleteBranch | None = ...,
         begin_step: Global___BeginStep | None = ...,
         end_step: Global___EndStep | None = ...,
+        store_step: Global___StoreStep | None = ...,
         transact: Global___Transact | None = ...,
         begin_turn: Global___BeginTurn | None = ...,
         end_turn: Global___EndTurn | None = ...,
@@ -394,13 +398,13 @@ class Command(_message.Message):
         serve_waiters: Global___ServeWaiters | None = ...,
         access: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__access: _TypeAlias = _typing.Literal["access"]  # noqa: Y015
     _WhichOneofArgType__access: _TypeAlias = _typing.Literal["_access", b"_access"]  # noqa: Y015
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "suspend_run", "end_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "wake_runs", "pass_on_changes", "ask_permit", "release_permit", "set_awaited_runs", "serve_waiters"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "store_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "suspend_run", "end_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "wake_runs", "pass_on_changes", "ask_permit", "release_permit", "set_awaited_runs", "serve_waiters"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__access) -> _WhichOneofReturnType__access | None: ...
@@ -902,6 +906,56 @@ class EndStep(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__head) -> _WhichOneofReturnType__head | None: ...
 
 Global___EndStep: _TypeAlias = EndStep  # noqa: Y015
+
+@_typing.final
+class StoreStep(_message.Message):
+    """The first attempt at a step, with its begin and its end; since version 9."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    BEGIN_FIELD_NUMBER: _builtins.int
+    MUTATION_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    IS_NOTE_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    actor: _builtins.str
+    name: _builtins.str
+    begin: _builtins.bytes
+    """the mutation that begins it, unless it has begun"""
+    mutation: _builtins.bytes
+    """the one that ends it; neither has operations"""
+    has_failed: _builtins.bool
+    elapsed_ms: _builtins.int
+    """as in BeginStep"""
+    is_note: _builtins.bool
+    """as in EndStep"""
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        epoch: _builtins.int = ...,
+        actor: _builtins.str = ...,
+        name: _builtins.str = ...,
+        begin: _builtins.bytes = ...,
+        mutation: _builtins.bytes = ...,
+        has_failed: _builtins.bool = ...,
+        elapsed_ms: _builtins.int = ...,
+        is_note: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "begin", b"begin", "elapsed_ms", b"elapsed_ms", "epoch", b"epoch", "has_failed", b"has_failed", "is_note", b"is_note", "mutation", b"mutation", "name", b"name", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreStep: _TypeAlias = StoreStep  # noqa: Y015
 
 @_typing.final
 class BeginTurn(_message.Message):

@@ -19,7 +19,7 @@ from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.core.logs import Append, Checkpoint
 from tallystick_node.core.state_machine import Command
-from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
+from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StoreStep
 from tallystick_node.core.teams import TakeTeamCheckpoint
 from tallystick_node.core.transactions import Transact
 from tallystick_node.core.types import LogRecord, Target
@@ -42,7 +42,7 @@ def changed_logs(command: Command) -> tuple[Target, ...]:
     match command:
         case Checked():
             return changed_logs(command.command)
-        case Append() | Checkpoint() | BeginStep() | EndStep() | BeginTurn() | EndTurn() | TakeMessage():
+        case StoreStep() | Append() | Checkpoint() | BeginStep() | EndStep() | BeginTurn() | EndTurn() | TakeMessage():
             return (command.target,)
         case Transact():
             return tuple(part.target for part in command.parts if part.mutations)
