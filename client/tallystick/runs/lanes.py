@@ -75,11 +75,10 @@ class InLane(Coroutine[Any, Any, Any]):
     def __await__(self) -> Any:
         return self  # A task factory may await this in a coroutine of its own.
 
-    def __next__(self) -> Any:
-        return self.send(None)
-
-    def send(self, value: Any) -> Any:
+    def send(self, value: Any = None) -> Any:
         return self._resume(self.__wrapped__.send, value)
+
+    __next__ = send
 
     def throw(self, *error: Any) -> Any:
         return self._resume(self.__wrapped__.throw, *error)
@@ -93,12 +92,16 @@ class InLane(Coroutine[Any, Any, Any]):
             LANE.set(self._lane)
         try:
             awaited = method(*args)
-        except BaseException:  # A result comes as `StopIteration`.
+        except BaseException as error:  # A result comes as `StopIteration`.
             self._lane.end()
+            self._ends_with(error)
             raise
         if awaited is not None:  # `asyncio.sleep(0)` yields None, and keeps the order of tasks.
             self._lane.waits()
         return awaited
+
+    def _ends_with(self, error: BaseException) -> None:
+        """A subclass may raise another error."""
 
 
 def watch_continued_runs(loop: asyncio.AbstractEventLoop) -> None:

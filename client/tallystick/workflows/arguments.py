@@ -110,6 +110,8 @@ def read_arguments(stored: Any) -> tuple[list[Any], dict[str, Any]]:
     """Return the stored positional and keyword arguments. Each is JSON, `Shaped` or an `Input`."""
     args, kwargs = stored.get("args", ()), stored.get("kwargs", {})
     inputs, shapes = stored.get("inputs", {}), stored.get("shapes", {})
+    if not (inputs or shapes):
+        return [*args], {**kwargs}
 
     def read(at: str, value: JSON) -> object:
         if at in inputs:

@@ -152,7 +152,7 @@ class _DryExecution(Execution):
         run.has_run_before = bool(run.started_unix_ms)
         log, writer = checker.open_log(store, run.agent), OutputWriter(store)
         super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None)
-        parts = self._step_output, self._delays, self._code, self.suspension, self.cancellation
+        parts = self.step_output, self.delays, self._code, self.suspension, self.cancellation
         self._replay.control = self._dry = _DryControl(run, store, *parts)
         self._replay.journal.hold = self._note_hold
         self._divergence: Divergence | None = None

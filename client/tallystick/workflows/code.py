@@ -7,16 +7,17 @@ import contextvars
 import functools
 import threading
 import types
-from collections import Counter
+from collections import ChainMap
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, ref
 
 from tallystick._inspection import assumptions
 from tallystick._inspection.handlers import may_catch
 from tallystick._inspection.tasks import Survey, gather_around
 from tallystick._model.digests import digest_of
+from tallystick._util.lazy import lazy
 from tallystick._util.task_cancels import cancels_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import lanes
@@ -27,7 +28,7 @@ from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.loop_hooks import hook
 from tallystick.workflows.values import Suspended
 
-EXECUTING: Final[WeakSet[asyncio.Future[object]]] = WeakSet()
+EXECUTING: Final[set[ref[asyncio.Future[object]]]] = set()
 """The futures of the workflows' functions that this process is executing."""
 
 
@@ -37,6 +38,7 @@ class Code:
     Attributes:
         future: has its outcome; None before it has started.
         main: the task of an async function.
+        stopped: is done when the function has ended, or when the execution is over before that.
         stop_at: a `position` that its task doesn't leave until it is cancelled; "" for none.
     """
 
@@ -44,15 +46,21 @@ class Code:
         self.is_blocking: Final = is_blocking
         self.future: asyncio.Future[object] | None = None
         self.main: asyncio.Task[Any] | None = None
+        self.stopped: Final[asyncio.Future[None]] = scope.run.loop.create_future()
         self.stop_at = ""
         self._scope, self._run = scope, scope.run
         self._coroutine: object = None
-        self._calls: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
-        self._loop_calls: Counter[object] = Counter()
+        self._main_calls = 0
+        self._loop_calls: dict[object, int] = {}
         self._place = ""
-        self._visits: Counter[str] = Counter()
+        self._visits: dict[str, int] = {}
         self._earlier_cancels: dict[asyncio.Task[object], int] | None = None
         """How often each task had been cancelled before the run's cancel. A `TaskGroup` can leave such a count."""
+
+    @lazy
+    def _calls(self) -> WeakKeyDictionary[asyncio.Task[Any], int]:
+        """For each other task than the function's that has made calls, the number that it is in."""
+        return WeakKeyDictionary()
 
     @property
     def has_ended(self) -> bool:
@@ -62,7 +70,7 @@ class Code:
     @property
     def position(self) -> str:
         """A digest of the line at which its task waits outside calls, and of how often it has waited there."""
-        return digest_of([self._place, self._visits[self._place]])
+        return digest_of([self._place, self._visits.get(self._place, 0)])
 
     def start(self, function: Callable[[], Any]) -> asyncio.Future[object]:
         """Call the function in the current context."""
@@ -71,10 +79,14 @@ class Code:
         else:
             hook(self._run.loop)
             self.future = self.main = self._run.main_task = asyncio.create_task(self._awaited(function))
-        self.future.add_done_callback(retrieve)
-        EXECUTING.add(self.future)
-        self.future.add_done_callback(EXECUTING.discard)
+        EXECUTING.add(ref(self.future, EXECUTING.discard))  # A closed event loop calls no callbacks.
+        self.future.add_done_callback(self._on_end)
         return self.future
+
+    def stop_waiting(self) -> None:
+        """Make `stopped` done."""
+        if not self.stopped.done():
+            self.stopped.set_result(None)
 
     def cancel(self) -> None:
         """Give an async function the run's cancel."""
@@ -91,16 +103,20 @@ class Code:
 
     def count_call(self, change: int) -> None:
         """Record that the current task begins a call (1) or ends one (-1)."""
-        if (task := asyncio.current_task(self._run.loop)) is not None:
+        if (task := asyncio.current_task(self._run.loop)) is None:
+            pass
+        elif task is self._scope.task:  # An eager task runs before it is `main`.
+            self._main_calls += change
+        else:
             self._calls[task] = self._calls.get(task, 0) + change
         lanes.count_call(change)
         for loop in FRAMEWORK_LOOPS.get():
-            self._loop_calls[loop] += change
+            self._loop_calls[loop] = self._loop_calls.get(loop, 0) + change
 
     @property
     def is_main_in_call(self) -> bool:
         """Whether the function's own task is in one of the run's calls."""
-        return self.main is not None and self._calls.get(self.main, 0) > 0
+        return self._main_calls > 0
 
     @property
     def has_hidden_tasks(self) -> bool:
@@ -110,7 +126,8 @@ class Code:
     def survey(self) -> Survey:
         """Look at what the tasks and threads wait for. If that fails with this Python, the survey has none of them."""
         main, threads = (self.main, self._surveyed_threads()) if assumptions.hold() else (None, [])
-        return Survey(main, self._coroutine, self._calls, threads, self._run.tasks, self._is_own, self._awaits_call)
+        calls = ChainMap({self.main: self._main_calls} if self.main else {}, self._calls)
+        return Survey(main, self._coroutine, calls, threads, self._run.tasks, self._is_own, self._awaits_call)
 
     def may_continue(self) -> bool:
         """Return False if surely no task or thread continues before a call returns."""
@@ -152,6 +169,11 @@ class Code:
             return True
         return may_catch(self._call, thread)
 
+    def _on_end(self, future: asyncio.Future[object]) -> None:
+        retrieve(future)
+        EXECUTING.discard(ref(future))
+        self.stop_waiting()
+
     def _surveyed_threads(self) -> list[int]:
         """Leave out the threads that wait for a pool with unfinished tasks of the run, since those tasks decide."""
         threads, awaited = self._run.threads.copy(), self._run.awaited_tasks
@@ -162,7 +184,7 @@ class Code:
 
     def _awaits_call(self, context: contextvars.Context) -> bool:
         """The tasks of a framework's loop wait for its calls, by whatever means."""
-        return any(self._loop_calls[loop] for loop in context.get(FRAMEWORK_LOOPS, ())[-1:])
+        return any(self._loop_calls.get(loop) for loop in context.get(FRAMEWORK_LOOPS, ())[-1:])
 
     async def _awaited(self, function: Callable[[], Coroutine[Any, Any, object]]) -> object:
         try:
@@ -183,9 +205,9 @@ class Code:
             except StopIteration as stop:
                 return stop.value
             thrown, self._place = None, ""
-            if self.main is not None and not self.is_main_in_call and assumptions.hold():
+            if self.main is not None and not self._main_calls and assumptions.hold():
                 self._place = self.survey().place(self.main)
-                self._visits[self._place] += 1
+                self._visits[self._place] = self._visits.get(self._place, 0) + 1
             try:
                 yield awaited
                 if self.stop_at and self.stop_at == self.position:

@@ -10,6 +10,8 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, cast, overload
 
+import msgspec
+
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
 from tallystick._model.limit import Limit
@@ -26,6 +28,43 @@ MAX_RECOVERIES: Final = 10
 """Default number of times that a run may lose its worker without completing a step in between."""
 
 _OPTIONS_OF_START: Final = frozenset({"id", "at", "timeout", "if_busy"})
+_PLANS: Final = 32
+"""A workflow keeps the plans for this many ways to pass its arguments."""
+
+
+class _Plan(msgspec.Struct, frozen=True):
+    """How a function takes a number of positional arguments and some keywords, which are numbered in that order.
+
+    Attributes:
+        parameters: the name of each argument's parameter with that argument's number, in the order of the signature.
+        args, kwargs: the numbers of the arguments, as the function gets them after its agent.
+        problem: why the function can't be called in this way, or "".
+        unknown: the same, but only if an argument has no parameter.
+    """
+
+    parameters: Sequence[tuple[str, int]] = ()
+    args: Sequence[int] = ()
+    kwargs: Mapping[str, int] = {}
+    problem: str = ""
+    unknown: str = ""
+
+
+def _plan(signature: inspect.Signature, count: int, *keywords: str) -> _Plan:
+    args, kwargs = range(count), {name: count + at for at, name in enumerate(keywords)}
+    try:
+        bound = signature.bind(None, *args, **kwargs)
+    except TypeError as error:
+        try:
+            signature.bind_partial(None, *args, **kwargs)
+        except TypeError as unknown:
+            return _Plan(problem=str(error), unknown=str(unknown))
+        return _Plan(problem=str(error))
+    parameters = [
+        (name, number)
+        for name, given in list(bound.arguments.items())[1:]
+        for number in ([given] if isinstance(given, int) else given.values() if isinstance(given, dict) else given)
+    ]
+    return _Plan(parameters, bound.args[1:], bound.kwargs)
 
 
 class Workflow[ResultT]:
@@ -52,6 +91,7 @@ class Workflow[ResultT]:
         self.is_async: Final = is_async(function)
         self.types: Final = Types(function)
         self._signature = signature(function)
+        self._plan = functools.lru_cache(_PLANS)(functools.partial(_plan, self._signature))
         if problem := self._problem():
             raise Invalid(f"workflow {self.name!r} {problem}", metadata={"field": "workflow"})
         functools.update_wrapper(self, function, updated=())
@@ -85,16 +125,12 @@ class Workflow[ResultT]:
 
     def check_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Raise `TypeError` if the function cannot be called with an agent and these arguments."""
-        self._bind(None, args, kwargs)
+        self._plan_for(args, kwargs)
 
     def unknown_arguments(self, stored: JSON) -> str:
         """Say which of the stored arguments the function has no parameter for; "" if it knows them all."""
         args, kwargs = read_arguments(stored)
-        try:
-            self._signature.bind_partial(None, *args, **kwargs)
-        except TypeError as error:
-            return str(error)
-        return ""
+        return self._plan(len(args), *kwargs).unknown
 
     def with_arguments(
         self, agent: object, stored: JSON, *, fill: Callable[..., Any] | None = None
@@ -104,9 +140,12 @@ class Workflow[ResultT]:
         Raises:
             Invalid: an argument doesn't fit its annotation.
         """
-        convert = functools.partial(self._argument, fill=fill)
-        bound = self._mapped(agent, *read_arguments(stored), convert)
-        return functools.partial(self.function, *bound.args, **bound.kwargs)
+        args, kwargs = read_arguments(stored)
+        plan, values = self._plan_for(args, kwargs), [*args, *kwargs.values()]
+        for name, at in plan.parameters:
+            values[at] = self._argument(name, values[at], fill=fill)
+        keywords = {name: values[at] for name, at in plan.kwargs.items()}
+        return functools.partial(self.function, agent, *[values[at] for at in plan.args], **keywords)
 
     def classes(self) -> Iterator[type]:
         """Yield the classes that the annotations of its parameters allow, at any depth."""
@@ -137,37 +176,15 @@ class Workflow[ResultT]:
 
     def _with_stored(self, arguments: Arguments) -> list[tuple[str, object, JSON]]:
         """Return the name of each argument's parameter, its value, and what is stored for it."""
-        found: list[tuple[str, object, JSON]] = []
         args, kwargs = read_arguments(arguments.identity | arguments.details)
-        self._mapped(
-            None,
-            list(zip(arguments.args, args, strict=True)),
-            {name: (arguments.kwargs[name], each) for name, each in kwargs.items()},
-            lambda name, pair: found.append((name, pair[0], pair[1])),
-        )
-        return found
+        given, stored = [*arguments.args, *[arguments.kwargs[name] for name in kwargs]], [*args, *kwargs.values()]
+        return [(name, given[at], stored[at]) for name, at in self._plan_for(args, kwargs).parameters]
 
-    def _mapped(
-        self, agent: object, args: Sequence[object], kwargs: Mapping[str, object], convert: Callable[[str, Any], object]
-    ) -> inspect.BoundArguments:
-        """Bind arguments, and replace each by what `convert` returns for its parameter's name and for it."""
-        bound = self._bind(agent, args, kwargs)
-        for name, value in list(bound.arguments.items())[1:]:
-            kind = self._signature.parameters[name].kind
-            if kind is inspect.Parameter.VAR_POSITIONAL:
-                bound.arguments[name] = tuple(convert(name, each) for each in value)
-            elif kind is inspect.Parameter.VAR_KEYWORD:
-                bound.arguments[name] = {key: convert(name, each) for key, each in value.items()}
-            else:
-                bound.arguments[name] = convert(name, value)
-        return bound
-
-    def _bind(self, agent: object, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
-        try:
-            return self._signature.bind(agent, *args, **kwargs)
-        except TypeError as error:
-            hint = ". The time limit of a run is `timeout`" if "'timeout_s'" in str(error) else ""
-            raise TypeError(f"workflow {self.name}: {error}{hint}") from None
+    def _plan_for(self, args: Sequence[object], kwargs: Mapping[str, object]) -> _Plan:
+        if (plan := self._plan(len(args), *kwargs)).problem:
+            hint = ". The time limit of a run is `timeout`" if "'timeout_s'" in plan.problem else ""
+            raise TypeError(f"workflow {self.name}: {plan.problem}{hint}")
+        return plan
 
     def _problem(self) -> str:
         function, parameters = inspect.unwrap(self.function), list(self._signature.parameters.values())

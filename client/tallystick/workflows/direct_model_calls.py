@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
@@ -45,11 +45,16 @@ class DirectModelCalls:
         self._suspension = suspension
         self.captured: Any = None
 
+    def watching(self) -> AbstractContextManager[object]:
+        """Watch the tasks and threads that the block starts. Only the task of the execution may call this."""
+        _ON_CALL.set(_refuse_if_direct)
+        _HANDLER.set(_watch_frameworks())
+        capture = getattr(sys.modules.get("pydantic_ai"), "capture_run_conversation", None)
+        return self._capturing(capture) if capture else nullcontext()
+
     @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Watch the tasks and threads that the block starts."""
-        capture: Any = getattr(sys.modules.get("pydantic_ai"), "capture_run_conversation", nullcontext)
-        with capture() as self.captured, reporting_models(_refuse_if_direct):
+    def _capturing(self, capture: Callable[[], AbstractContextManager[object]]) -> Iterator[None]:
+        with capture() as self.captured:
             yield
 
     def check_captured(self, scope: Scope) -> None:
@@ -80,11 +85,15 @@ def _warning(scope: Scope) -> str:
 @contextmanager
 def reporting_models(on_call: Callable[[str], None]) -> Iterator[None]:
     """Pass the framework's name to a function whenever a model of LangChain replies or an agent of OpenAI starts."""
+    with setting(_ON_CALL, on_call), setting(_HANDLER, _watch_frameworks()):
+        yield
+
+
+def _watch_frameworks() -> object:
+    """Hook into the frameworks that the program has imported, and return the value for `_HANDLER`."""
     if hasattr(sys.modules.get("agents.run"), "set_default_agent_runner"):
         watch_runner()
-    handler = _langchain_handler() if "langchain_core" in sys.modules else None
-    with setting(_ON_CALL, on_call), setting(_HANDLER, handler):
-        yield
+    return _langchain_handler() if "langchain_core" in sys.modules else None
 
 
 @cache

@@ -1,7 +1,8 @@
 """One execution of a run by a worker: from the claim until the run ends, is suspended, or loses its lease.
 
 It has a `Run`, so steps, questions and remembered failures work as they do in `Agent.run`. This module loads the run,
-calls its function and stores how that has ended. The package's docstring lists the parts that it puts together.
+calls its function and stores how that has ended. The package's docstring lists the parts that it puts together. Most
+runs need few of them, so each is created when it is first used, and the end of a run looks only at those that exist.
 """
 
 from __future__ import annotations
@@ -11,17 +12,18 @@ import functools
 import hashlib
 import inspect
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
+from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
@@ -29,13 +31,14 @@ from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking, WaitForAnswer
 from tallystick.runs.call import Call
+from tallystick.runs.divergence import Difference
 from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
-from tallystick.runs.questions import Question
+from tallystick.runs.questions import CheckType, Question
 from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import record_end
@@ -51,6 +54,7 @@ from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
+from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
@@ -134,36 +138,28 @@ class Execution:
         self.id: Final = stored.id
         self.number: Final = stored.number
         self.retries: Final = stored.retries
-        self.package: Final = (workflow.function.__module__ or "").partition(".")[0]  # `exec` may leave it None.
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
         self.is_free_of_pause: Final = stored.is_free_of_pause
         self.budgeted: Final = stored.budgeted
         self.unpriced_calls: Final[set[str]] = set()
         """The labels of the calls that the code has asked for through adapters without a price."""
-        self.children: Final = FailedChildren(self.store, stored)
         self.claims: Final[list[HeldClaim]] = []
         self.is_end_stored = False
         self._was_stopped = self._has_given_up = False
-        self._writer = Writer(
-            self.store.calls,
-            self.store.namespace,
-            stored.token,
-            lambda: lease.is_lost,
-            lambda error: refusal(CURRENT.get() or self._scope, error),
-        )
         self._calls: ClientCalls = self.store.calls
-        self._agent_log = log
+        self._writer = Writer(self._calls, self.store.namespace, stored.token, lambda: lease.is_lost, self._refusal)
         self._people = self.store.questions
         self._people.storing = self._storing_question
-        self._stored, self._workflow, self._agent, self._lease = stored, workflow, agent, lease
-        self._blocking = blocking
+        self._stored, self._workflow, self._agent, self._agent_log = stored, workflow, agent, log
+        self._lease, self._output_writer, self._blocking = lease, writer, blocking
         self._oldest_read: int | None = None
+        self._ended_s = 0.0
 
         runtime, name = self._calls.runtime, steps_name(stored.token)
         test = UNDER_TEST.get()
-        answer = test.answer if test else lambda *args: self.waits.answer(*args)
-        self._replay = self.replay_class(agent.name, name, self._agent_log, self.gate, runtime.rng, self._calls.guard)
+        answer = test.answer if test else self._answer
+        self._replay = self.replay_class(self.agent[1], name, log, self.gate, runtime.rng, self._calls.guard)
         asking = Asking(self.agent, self._replay, runtime.unix_ms, answer, stored.token, self._people)
         submit = blocking.submit if blocking else None
         self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)
@@ -172,60 +168,104 @@ class Execution:
         self.suspension: Final = Suspension(
             stored, self._code, lease, self._replay.notes, WAITING_S, self._store_suspension, on_change
         )
-        self.suspension.over.add_done_callback(lambda _: self.gate.open())
+        self.suspension.on_over = self.gate.open
         self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
-        self._output = Output(writer, stored, self.abandon, self.cancel)
         parts = self._code, self.suspension, self.cancellation
-        self.waits: Final[Waits] = Waits(self.run, stored, self.store, self._people, lease, *parts)
-        self._delays = Delays(stored, self._replay.notes, self.waits, self.suspension)
-        self._step_output = StepOutput(stored, self.store, self._agent_log, self._output)
-        self.restore: Final = Restore(stored, self._replay, self._calls.session.restored_unix_ms)
         self.control: Final = WorkflowControl(
-            stored, self.store, self._step_output, self._delays, *parts, self.waits.cuts, self.restore
+            stored, self.store, self.step_output, self.delays, *parts, self.cuts, self.restore
         )
-        self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:])
-        self._replay.stored_path = self._calls.runtime.stored_path
+        self._replay.stored_path = runtime.stored_path
         self._replay.control = self.control
-        self._replay.journal.hold, self.run.survey = self._hold.stop, self._code.survey
+        self._replay.journal.hold, self.run.survey = self._hold_run, self._code.survey
         if test:
             self._replay.skips_pauses = True
             self.suspension.press()
-        self._retry = Retry(self._scope, stored.id, self.children, self.claims)
-        self._ended_s = 0.0
-        self.tool_children: Final = ToolChildren(self.store, self._replay.notes)
-        self.saves: Final = Saves(self._replay)
-        self.overwrites: Final = Overwrites(self._replay.stored)
-        self.parallel_writes: Final = ParallelWrites()
-        self.context_reads: Final = ContextReads()
+
+    # The parts that are created when they are first used
+
+    @lazy
+    def waits(self) -> Waits:
+        parts = self._lease, self._code, self.suspension, self.cancellation, self.cuts
+        return Waits(self.run, self._stored, self.store, self._people, *parts)
+
+    @lazy
+    def cuts(self) -> CutWaits:
+        return CutWaits(self.run, self._people, self.suspension, self.cancellation)
+
+    @lazy
+    def delays(self) -> Delays:
+        return Delays(self._stored, self._replay.notes, self.waits, self.suspension)
+
+    @lazy
+    def output(self) -> Output:
+        return Output(self._output_writer, self._stored, self.abandon, self.cancel)
+
+    @lazy
+    def step_output(self) -> StepOutput:
+        return StepOutput(self._stored, self.store, self._agent_log, self.output)
+
+    @lazy
+    def restore(self) -> Restore:
+        return Restore(self._stored, self._replay, self._calls.session.restored_unix_ms)
+
+    @lazy
+    def hold(self) -> Hold:
+        return Hold(self.run, self._stored, self._people, self.waits, self.suspension, self.cancellation)
+
+    @lazy
+    def children(self) -> FailedChildren:
+        return FailedChildren(self.store, self._stored)
+
+    @lazy
+    def tool_children(self) -> ToolChildren:
+        return ToolChildren(self.store, self._replay.notes)
+
+    @lazy
+    def saves(self) -> Saves:
+        return Saves(self._replay)
+
+    @lazy
+    def overwrites(self) -> Overwrites:
+        return Overwrites(self._replay.stored)
+
+    @lazy
+    def parallel_writes(self) -> ParallelWrites:
+        return ParallelWrites()
+
+    @lazy
+    def context_reads(self) -> ContextReads:
+        return ContextReads()
+
+    @lazy
+    def _retry(self) -> Retry:
+        return Retry(self._scope, self.id, self.children, self.claims)
 
     # For the worker
 
     async def execute(self) -> None:
         """Run the function, and store how it has ended unless the run was suspended."""
         WRITER.set(self._writer)
-        watchers = [asyncio.create_task(each) for each in (self._watch_lease(), self._watch_deadline())]
-        for watcher in watchers:
-            watcher.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
+        watchers = [self._start_watcher(self._watch_lease())]
+        if (self._stored.deadline_unix_ms or self._stored.timeout_ms) and not self._stored.cancel:
+            watchers.append(self._start_watcher(self._watch_deadline()))
         try:
-            renewed = self._agent_log.fence.renewed_in_step
-            with suppress(Suspended), self.suspension.reaching_store(), renewed(WORKFLOW):
-                await self._load()
-                status, result = await self._run_code()
-                if self.cancellation.is_wanted:
-                    await self.tool_children.warn_of_cancelled()
-                await self._end(status, result)
-            with suppress(TallystickError):
-                if self._writer.token and self._writer.unchecked and await self._is_gone():
-                    self._writer.warn_of_unchecked()
+            with suppress(Suspended):
+                await self._run_to_end()
+            if self._writer.token and self._writer.unchecked:
+                with suppress(TallystickError):
+                    if await self._is_gone():
+                        self._writer.warn_of_unchecked()
         finally:
             if not self.run.has_ended:
                 self.abandon()
             self.suspension.mark_over()
             self.cancellation.close()
-            for task in (*watchers, self._code.future, self.suspension.suspending, self._hold.task):
+            holding = self.hold.task if "hold" in vars(self) else None
+            for task in (*watchers, self._code.future, self.suspension.suspending, holding):
                 if task is not None:
                     task.cancel()
-            await asyncio.wait(watchers)
+            if watchers:
+                await asyncio.wait(watchers)
 
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
@@ -271,6 +311,11 @@ class Execution:
         await self.store.write(lambda stub: stub.AddOutput, request)
 
     @property
+    def package(self) -> str:
+        """The top-level package of the workflow's function."""
+        return (self._workflow.function.__module__ or "").partition(".")[0]  # `exec` may leave it None.
+
+    @property
     def scheduled(self) -> datetime | None:
         """The time for which a schedule has started the run. The node has put it into the id, in seconds."""
         return datetime.fromtimestamp(int(self.id.split("-")[2]), UTC) if self._stored.schedule else None
@@ -314,7 +359,7 @@ class Execution:
             with self.control.in_users_code(), Unfreezing():
                 result = await result if inspect.isawaitable(result) else result
             await self.suspension.check_not_held(inner)
-            await self._step_output.flush(inner)
+            await self.step_output.flush(inner)
             return result
 
         async def make(call: Call) -> JSON:
@@ -336,31 +381,59 @@ class Execution:
                 reason=Reason.RUN_CIRCLE,
             )
 
+    def _refusal(self, error: TallystickError) -> BaseException:
+        return refusal(CURRENT.get() or self._scope, error)
+
+    async def _answer(self, call: Call, question: Question, timeout_s: float | None, check_type: CheckType) -> JSON:
+        return await self.waits.answer(call, question, timeout_s, check_type)
+
+    async def _hold_run(self, scope: Scope, difference: Difference) -> NoReturn:
+        await self.hold.stop(scope, difference)
+
     # The life of the execution
+
+    async def _run_to_end(self) -> None:
+        try:
+            with self._agent_log.fence.renewed_in_step(WORKFLOW):
+                await self._load()
+                status, result = await self._run_code()
+                if self.cancellation.is_wanted:
+                    await self.tool_children.warn_of_cancelled()
+                await self._end(status, result)
+        except TallystickError as error:
+            self.suspension.raise_if_lost(error)
+            raise
 
     async def _load(self) -> None:
         stored = self._stored
         if not stored.arguments:  # The claim's answer had no room for them.
             whole = (await self.store.get(stored.agent, stored.id)).run
             stored.arguments, stored.result = whole.arguments, whole.result
-        earlier = await self._agent_log.earlier(self.run.name) if stored.has_run_before else []
-        self._agent_log.defer_begins(step.name for step in earlier)
-        self._step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         self._replay.retries = stored.retries
-        if stored.has_run_before and not stored.has_no_lasting_steps:
-            log, started = self._agent_log, stored.started_unix_ms
+        if stored.has_run_before:
+            await self._load_history()
+        else:
+            self._agent_log.defer_begins(())
+        if stored.result:  # The run has failed with this, and is retried.
+            failure = cast("dict[str, Any]", await self.store.load(stored.result))
+            await self._forget(await self._retry.begin(failure, self.waits.now_unix_ms))
+            await self.children.retry(failure)
+        self._replay.journal.cursor(self._scope)
+
+    async def _load_history(self) -> None:
+        stored, log = self._stored, self._agent_log
+        earlier = await log.earlier(self.run.name)
+        log.defer_begins(step.name for step in earlier)
+        self.step_output.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
+        if not stored.has_no_lasting_steps:
+            started = stored.started_unix_ms
             calls = await lasting_calls(log, self.run.name, since_unix_ms=started, had_turn=not stored.retries)
             self._replay.stored.load_lasting(calls)
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
         if earlier or self._replay.stored.lasting:
             await self._replay.load(earlier)
-            await self._hold.load()
-        if stored.result:  # The run has failed with this, and is retried.
-            failure = cast("dict[str, Any]", await self.store.load(stored.result))
-            await self._forget(await self._retry.begin(failure, self.waits.now_unix_ms))
-            await self.children.retry(failure)
-        self._replay.journal.cursor(self._scope)
+            await self.hold.load()
 
     async def _forget(self, names: Collection[str]) -> None:
         await self._replay.notes.forget(self._replay.notes.named(names))
@@ -375,7 +448,8 @@ class Execution:
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
             if self._stored.has_run_before:
                 self.cancellation.warn_if_outrun()
-            await scope.run.asking.warn_of_late_answers()
+            if self.run.asking.has_asked:
+                await self.run.asking.warn_of_late_answers()
             if test := UNDER_TEST.get():
                 test.results[self.agent[1], self.id] = result
             return workflow_pb2.RUN_STATUS_DONE, self._workflow.types.result_json(result)
@@ -400,7 +474,8 @@ class Execution:
             # There is nothing to clean up.
             self.cancellation.is_delivered = True
             raise Cancelled
-        await self._delays.leave_to_newer_code(problem)
+        if problem or self._stored.has_run_before:
+            await self.delays.leave_to_newer_code(problem)
         await self.suspension.check_not_over()
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         self.run.given_agent, self.run.effect_seed = agent, self._stored.token
@@ -412,8 +487,7 @@ class Execution:
         with scope.entered(), self.control.direct_model_calls.watching():
             code = self._code.start(function)
         self.cancellation.start()
-        ends: list[asyncio.Future[Any]] = [code, self.suspension.over]
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        await self._code.stopped
         self._ended_s = self.run.loop.time()
         self.control.direct_model_calls.check_captured(scope)
         await self.control.failed_cleanups.wait_for_tasks(scope, self._code, self.suspension)
@@ -427,8 +501,11 @@ class Execution:
         await self.suspension.check_not_held(scope)
         error = None if code.cancelled() else code.exception()
         await self._replay.journal.reach(scope, error=error)
-        await self._hold.end_earlier()
+        if "hold" in vars(self):
+            await self.hold.end_earlier()
         self.control.ending.begin(has_returned=not (error or code.cancelled()))
+        if error is None:
+            return code.result()
         with self.control.in_users_code(), Unfreezing():
             return code.result()
 
@@ -461,8 +538,7 @@ class Execution:
             for warning in turn_warnings(each.value for each in notes):
                 warn_once(warning, code=WarningCode.TURN_UNSAVED)
             await self._replay.notes.write()
-        await self._output.flush()
-        await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
+        await self._settle()
         await self.suspension.check_not_over()
         if self.run.asking.has_ever_had_own_ids and status != workflow_pb2.RUN_STATUS_FAILED:
             await self._people.withdraw(self.agent[1], run=self.run.name)  # The node knows only the generated ids.
@@ -472,7 +548,15 @@ class Execution:
             self.suspension.raise_if_lost(error)
             await self._store_end(workflow_pb2.RUN_STATUS_FAILED, {"error": stored_error(error)})
 
+    async def _settle(self) -> None:
+        """Let the output and the ends of cancelled steps be stored, which needs the lease."""
+        if "output" in vars(self):
+            await self.output.flush()
+        await self._calls.background.settle(self.agent[1])
+
     async def _store_end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
+        may_have_received = "waits" in vars(self) or self._stored.has_run_before
+        returns_unseen = may_have_received and status != workflow_pb2.RUN_STATUS_FAILED  # Otherwise a retry gets them.
         request = workflow_pb2.EndRunRequest(
             agent=self.store.ref(self.agent[1]),
             number=self._stored.number,
@@ -480,7 +564,7 @@ class Execution:
             status=status,
             result=await self.store.values.store(result, None),
             read_seq=0 if self._oldest_read is None else self._oldest_read + 1,
-            unseen=() if status == workflow_pb2.RUN_STATUS_FAILED else self.waits.unseen(),  # A retry gets them.
+            unseen=self.waits.unseen() if returns_unseen else (),
             has_given_up=self._has_given_up,
             actor=self.store.actor,
         )
@@ -500,13 +584,12 @@ class Execution:
         request.actor = self.store.actor
         inner_calls = filter(None, (wait.inner_call for wait in self.suspension.waits))
         self._replay.journal.note_open([*self.cancellation.open.values(), *inner_calls])
-        if self._hold.task and self._replay.permits:
+        if self.hold.task and self._replay.permits:
             await self._replay.permits.leave_queues()
         if not (self.suspension.is_handed_back or self._replay.journal.is_behind(self._scope)):
-            await self._hold.end_earlier()
+            await self.hold.end_earlier()
         await self._replay.notes.write()
-        await self._output.flush()
-        await self._calls.background.settle(self.agent[1])
+        await self._settle()
         async with self.gate.write():
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
         self._writer.token = ""
@@ -530,6 +613,11 @@ class Execution:
         has_ended = run.status in (workflow_pb2.RUN_STATUS_DONE, workflow_pb2.RUN_STATUS_CANCELLED)
         return has_ended or run.number != self.number
 
+    def _start_watcher(self, watch: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        watcher = asyncio.create_task(watch)
+        watcher.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
+        return watcher
+
     def _on_watcher_end(self, owner: asyncio.Task[object] | None, watcher: asyncio.Task[None]) -> None:
         """Give the run up after a stray cancel, or it would miss its deadline or the loss of its lease."""
         if watcher.cancelled() and not self.suspension.over.done() and owner is not None and not owner.cancelling():
@@ -549,14 +637,13 @@ class Execution:
             self.abandon()
 
     async def _watch_deadline(self) -> None:
-        if (self._stored.deadline_unix_ms or self._stored.timeout_ms) and not self._stored.cancel:
-            request = workflow_pb2.CancelRunRequest(agent=self.store.ref(self.agent[1]), id=self.id)
-            with suppress(Suspended, TallystickError), self.suspension.reaching_store():
-                if not self._stored.deadline_unix_ms:  # The clocks disagreed at the claim. This waits until they agree.
-                    self._stored.deadline_unix_ms = await self.waits.now_unix_ms() + self._stored.timeout_ms
-                    await self.tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
-                await self.waits.sleep_until(self._stored.deadline_unix_ms)
-                await self.store.write(lambda stub: stub.CancelRun, request)
+        request = workflow_pb2.CancelRunRequest(agent=self.store.ref(self.agent[1]), id=self.id)
+        with suppress(Suspended, TallystickError), self.suspension.reaching_store():
+            if not self._stored.deadline_unix_ms:  # The clocks disagreed at the claim. This waits until they agree.
+                self._stored.deadline_unix_ms = await self.waits.now_unix_ms() + self._stored.timeout_ms
+                await self.tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
+            await self.waits.sleep_until(self._stored.deadline_unix_ms)
+            await self.store.write(lambda stub: stub.CancelRun, request)
 
 
 def current_execution() -> Execution | None:

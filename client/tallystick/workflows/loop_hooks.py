@@ -95,16 +95,14 @@ class _WithoutExit(InLane):
         super().__init__(coroutine)
         self._pid = os.getpid()
 
-    def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
-        try:
-            return super()._resume(method, *args)
-        except SystemExit as error:
-            if os.getpid() != self._pid or is_from_signal_handler(error):
-                raise
-            raise RuntimeError("a task of the workflow called sys.exit") from error
-        except KeyboardInterrupt as error:
-            if os.getpid() != self._pid or is_from_signal_handler(error) or _has_default_interrupt():
-                raise
+    def _ends_with(self, error: BaseException) -> None:
+        if not isinstance(error, (SystemExit, KeyboardInterrupt)):
+            return
+        if os.getpid() != self._pid or is_from_signal_handler(error):
+            return
+        if isinstance(error, SystemExit):
+            raise RuntimeError("a task of the workflow called sys.exit") from error  # noqa: TRY004 - no wrong type
+        if not _has_default_interrupt():
             raise RuntimeError("the code of the workflow raised KeyboardInterrupt") from error
 
 

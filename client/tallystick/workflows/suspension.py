@@ -100,6 +100,7 @@ class Suspension:
         is_ending: the function has ended, and the run stays on its worker until its last attempts have.
         parked: exists while the worker has lent its place to another run, and is done when it has a place again.
         wants_place: it is parked, and has a call to make.
+        on_over: is called when the execution is over.
         after_replay: is called once, when all of the code waits and has therefore made all its stored calls.
     """
 
@@ -124,6 +125,7 @@ class Suspension:
         self.end_futile_waits: Callable[[], bool] | None = None
         self.patience_at_limits: Callable[[float], float | None] | None = None
         self.after_replay: Callable[[], None] | None = None
+        self.on_over: Callable[[], None] | None = None
         self.suspending: asyncio.Task[None] | None = None
         self._stored, self._code, self._lease, self._notes = stored, code, lease, notes
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
@@ -150,13 +152,12 @@ class Suspension:
     @property
     def needs_worker(self) -> bool:
         """False while it cannot be suspended though it waits for another run, which may need this place."""
+        if self._readers or self.parked:
+            return False
         if self._behind_blocks and (self._idle_timer is None or self._awake_looks) and self.suspending is None:
             return False
-        return not (
-            self._readers
-            or self.parked
-            or any(wait.runs or wait.condition for wait in (self.waits if self._awake_looks else self._inner_waits))
-        )
+        staying = self.waits if self._awake_looks else self._inner_waits
+        return not (staying and any(wait.runs or wait.condition for wait in staying))
 
     @property
     def can_park(self) -> bool:
@@ -211,8 +212,12 @@ class Suspension:
             self.over.set_result(None)
             if unwinds:
                 self._code.unwind()
-            self.interrupt(Suspended(), lambda _: True)
+            self._code.stop_waiting()
+            if self.waits:
+                self.interrupt(Suspended(), lambda _: True)
             self._changed()
+            if self.on_over:
+                self.on_over()
             self._lease.lose()
 
     def interrupt(self, error: BaseException, which: Callable[[Wait], bool]) -> None:
@@ -434,6 +439,8 @@ class Suspension:
             self._idle_timer.cancel()
             self._mark_decided()
         self._idle_timer, self._awake_looks = None, 0
+        if not (self.waits or self._held or self._readers or self.parked):
+            return
         is_idle = 0 < self.calls - self._queued == self._held + len(self.waits) - len(self._inner_waits)
         if is_idle and self.suspending is None and not (self.over.done() or self._on_hold or self.is_ending):
             adjust = None if self.is_handed_back else self.patience_at_limits

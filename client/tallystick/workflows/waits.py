@@ -58,8 +58,9 @@ class Waits:
         code: Code,
         suspension: Suspension,
         cancellation: Cancellation,
+        cuts: CutWaits,
     ) -> None:
-        self.cuts: Final = CutWaits(run, people, suspension, cancellation)
+        self.cuts: Final = cuts
         self._unseen: dict[str, None] = {}
         self._run, self._replay, self._stored, self._store, self._people = run, run.replay, stored, store, people
         self._lease, self._code, self._suspension, self._cancellation = lease, code, suspension, cancellation
