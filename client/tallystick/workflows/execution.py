@@ -12,7 +12,7 @@ import functools
 import hashlib
 import inspect
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
@@ -168,7 +168,7 @@ class Execution:
         self.suspension: Final = Suspension(
             stored, self._code, lease, self._replay.notes, WAITING_S, self._store_suspension, on_change
         )
-        self.suspension.on_over = self.gate.open
+        self.suspension.on_over, lease.on_lost = self.gate.open, self._on_lease_lost
         self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
         parts = self._code, self.suspension, self.cancellation
         self.control: Final = WorkflowControl(
@@ -245,9 +245,10 @@ class Execution:
     async def execute(self) -> None:
         """Run the function, and store how it has ended unless the run was suspended."""
         WRITER.set(self._writer)
-        watchers = [self._start_watcher(self._watch_lease())]
+        deadline = None
         if (self._stored.deadline_unix_ms or self._stored.timeout_ms) and not self._stored.cancel:
-            watchers.append(self._start_watcher(self._watch_deadline()))
+            deadline = asyncio.create_task(self._watch_deadline())
+            deadline.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
         try:
             with suppress(Suspended):
                 await self._run_to_end()
@@ -261,11 +262,11 @@ class Execution:
             self.suspension.mark_over()
             self.cancellation.close()
             holding = self.hold.task if "hold" in vars(self) else None
-            for task in (*watchers, self._code.future, self.suspension.suspending, holding):
+            for task in (deadline, self._code.future, self.suspension.suspending, holding):
                 if task is not None:
                     task.cancel()
-            if watchers:
-                await asyncio.wait(watchers)
+            if deadline:
+                await asyncio.wait([deadline])
 
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
@@ -569,6 +570,7 @@ class Execution:
             actor=self.store.actor,
         )
         async with self.gate.write():  # A pause writes under the run's lease, which this ends.
+            self._lease.on_lost = None
             ended = await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
         for warning in budget_warnings(ended.run):
             warn(logger, warning, code=WarningCode.BUDGET_UNREPORTED)
@@ -613,13 +615,8 @@ class Execution:
         has_ended = run.status in (workflow_pb2.RUN_STATUS_DONE, workflow_pb2.RUN_STATUS_CANCELLED)
         return has_ended or run.number != self.number
 
-    def _start_watcher(self, watch: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        watcher = asyncio.create_task(watch)
-        watcher.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
-        return watcher
-
     def _on_watcher_end(self, owner: asyncio.Task[object] | None, watcher: asyncio.Task[None]) -> None:
-        """Give the run up after a stray cancel, or it would miss its deadline or the loss of its lease."""
+        """Give the run up after a stray cancel, or it would miss its deadline."""
         if watcher.cancelled() and not self.suspension.over.done() and owner is not None and not owner.cancelling():
             warn(
                 logger,
@@ -629,8 +626,12 @@ class Execution:
             )
             self.abandon()
 
-    async def _watch_lease(self) -> None:
-        if await self._lease.wait_lost() and self.suspension.suspending is None:
+    def _on_lease_lost(self) -> None:
+        if not self.suspension.over.done():  # The caller may be a step, which can be cancelled only from outside.
+            self.run.loop.call_soon(self._leave_without_lease)
+
+    def _leave_without_lease(self) -> None:
+        if self.suspension.suspending is None:
             if not (self.suspension.over.done() or self.run.has_ended or self._calls.closed):
                 text = "run %s of agent %s has lost its lease, which was ended by force or not renewed in time"
                 warn(logger, text, self.id, self.agent[1], code=WarningCode.LEASE_LOST)

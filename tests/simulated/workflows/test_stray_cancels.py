@@ -69,11 +69,11 @@ async def linger_despite_cancels(agent):
 
 
 @simulated()
-async def test_a_run_whose_lease_is_no_longer_watched_is_recovered(cluster, client, caplog):
+async def test_a_run_whose_deadline_is_no_longer_watched_is_recovered(cluster, client, caplog):
     async with client.worker(linger_despite_cancels, ttl_s=1):
-        run = await client.agent("a").start(linger_despite_cancels)
+        run = await client.agent("a").start(linger_despite_cancels, timeout=100)
         await asyncio.sleep(0.2)
-        next(task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_watch_lease").cancel()
+        next(task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_watch_deadline").cancel()
         await run.result(timeout_s=10)
     assert caplog.text.count("other code cancelled a task of run") == 1
 
