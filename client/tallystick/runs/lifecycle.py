@@ -8,7 +8,14 @@ import itertools
 import logging
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    aclosing,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -74,6 +81,8 @@ logger = logging.getLogger(__name__)
 STORE_ERROR_S: Final = 5.0
 """How long a run tries to store its error before it raises it all the same."""
 
+_OBJECT_KEY: Final = digest_of(OBJECT)
+
 _start_locks: Final[WeakValueDictionary[tuple[object, ...], asyncio.Lock]] = WeakValueDictionary()
 """A lock for each client and log. It exists only while a call of `run` holds it or waits for it."""
 
@@ -125,6 +134,7 @@ class Runs:
 
     def __init__(self, agent: Agent, writer: StepRequests, questions: Questions) -> None:
         self._agent, self._writer = agent, writer
+        self._key = agent.namespace, agent.name, agent.branch
         self._questions = questions
         self._pauses = PauseGrants(PauseLeases(writer.calls, writer.ref, writer.actor), writer.fence)
         self._environment = writer.calls.runtime
@@ -275,20 +285,19 @@ class Runs:
     @asynccontextmanager
     async def _holding(self, lease: RunLease) -> AsyncGenerator[PauseGate]:
         """Wait for the agent's earlier runs and for its lease."""
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(_in_start_order(self._agent, self._writer))
-            await stack.enter_async_context(self._one_at_a_time)
-            if self._agent.epoch == NO_LEASE:
-                await stack.enter_async_context(lease)
-            else:
+        async with _start_lock(self._key, self._writer), self._one_at_a_time:
+            if has_lease := self._agent.epoch != NO_LEASE:
                 await self._settle()
-            if lease.start is not None:
-                self._writer.saw_end_of_log(lease.start.seq)
-            is_free = lease.start is not None and not lease.start.is_pause_asked
-            gate = await stack.enter_async_context(self._pauses.granting(is_claimed=is_free))
-            stack.callback(self._agent.steps.forget)
-            stack.callback(setattr, self._writer, "ended_seqs", None)
-            yield gate
+            async with nullcontext() if has_lease else lease:
+                if lease.start is not None:
+                    self._writer.saw_end_of_log(lease.start.seq)
+                is_free = lease.start is not None and not lease.start.is_pause_asked
+                async with self._pauses.granting(is_claimed=is_free) as gate:
+                    try:
+                        yield gate
+                    finally:
+                        self._writer.ended_seqs = None
+                        self._agent.steps.forget()
 
     async def _end_if_open(self, name: str, lease: RunLease) -> None:
         """End a child's run whose result its caller has."""
@@ -315,10 +324,6 @@ class Runs:
         LANE.set(self._threads_lane)  # A new lane takes the current one as its parent.
         LANE.set(Lane(is_thread=True))
 
-    @property
-    def _key(self) -> tuple[str, str, str]:
-        return self._agent.namespace, self._agent.name, self._agent.branch
-
     def _check_not_inside(self) -> None:
         scope = CURRENT.get()
         if scope is not None and not scope.run.has_ended and scope.run.agent == self._key:
@@ -335,14 +340,14 @@ class Runs:
 
         The run has the function's usual name, unless a function of that name in another file has it in use.
         """
-        log, twins = AgentLog(self._agent, self._writer), twin_modules(function)
+        twins = twin_modules(function)
 
         async def newest(stored_name: str | None) -> _Found:
             if stored_name is None and (start := lease.start) and start.has_all_steps and not start.is_pause_asked:
                 return _found_in(lease.prefix, start.steps)
             identity = run_identity(function, arguments, stored_name)
             name = next_run(identity, await self._agent.steps.first_completed(identity))
-            return _Found(name, await log.earlier(name))
+            return _Found(name, await AgentLog(self._agent, self._writer).earlier(name))
 
         full_name = f"{module_name(function)}:{function_name(function)}" if twins else None
         for other in (former_name(function), full_name):
@@ -351,15 +356,17 @@ class Runs:
         found = await newest(None)
         with_origin = [step.begun_seq for step in found.earlier if not is_error(step.name)] if twins else []
         if with_origin:
-            origin = await origin_at(log, max(with_origin))
+            origin = await origin_at(AgentLog(self._agent, self._writer), max(with_origin))
             if origin.run_module in twins:
                 return await newest(full_name)
         return found
 
     async def _find_former(self, identities: Mapping[str, set[str]]) -> _Found | None:
         """Return the open run that was begun before a class among its arguments gained optional fields, or None."""
+        if not identities:
+            return None
         log = AgentLog(self._agent, self._writer)
-        used = await log.used_prefixes(list(identities)) if identities else []
+        used = await log.used_prefixes(list(identities))
         listed = await asyncio.gather(*(log.earlier(each.removesuffix(":")) for each in used))
         for identity, steps in zip(used, listed, strict=True):
             name = next_run(identity, min((step.name for step in steps if step.is_completed), default=""))
@@ -492,11 +499,10 @@ def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -
     """If the function of a run is a method, note its object's fields, or refuse them if the noted ones differ."""
     function = without_partial(function)
     owner = None if inspect.isfunction(function) else getattr(function, "__self__", function)
-    fields = {} if isinstance(owner, type) else plain_fields(owner)
-    key = digest_of(OBJECT)
-    if (noted := notes.get(OBJECT, key)) is None:
+    fields = {} if owner is None or isinstance(owner, type) else plain_fields(owner)
+    if (noted := notes.get(OBJECT, _OBJECT_KEY)) is None:
         if fields:
-            notes.add(OBJECT, key, fields, cause)
+            notes.add(OBJECT, _OBJECT_KEY, fields, cause)
     elif changed := differing(noted.value, fields):
         raise Conflict(
             f"the unfinished run of {function_name(function)} belongs to an object that differs in "
@@ -548,16 +554,13 @@ async def _ends_log(agent: Agent, name: str) -> bool:
         return await anext(later, None) is None
 
 
-@asynccontextmanager
-async def _in_start_order(agent: Agent, writer: StepRequests) -> AsyncGenerator[None]:
-    """Wait until the client's earlier runs of an agent have ended, and hold back its later ones within the block.
+def _start_lock(agent: tuple[str, str, str], writer: StepRequests) -> AbstractAsyncContextManager[None]:
+    """Return what lets the client's runs of an agent begin in their order, each when the one before it has ended.
 
     The nodes give a free lease to whoever asks first, so only one of these runs asks at a time. If the `Agent` object
     has a lease of its own, the run does not wait, because the others are waiting for that lease.
     """
     calls, lease = writer.calls, writer.fence.lease
     if lease is not None and not isinstance(lease, RunLease):
-        yield
-        return
-    async with _start_locks.setdefault((calls, agent.namespace, agent.name, agent.branch), asyncio.Lock()):
-        yield
+        return nullcontext()
+    return _start_locks.setdefault((calls, *agent), asyncio.Lock())
