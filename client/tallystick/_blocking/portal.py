@@ -14,7 +14,9 @@ import sys
 import threading
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -107,9 +109,15 @@ class Portal:
         context.run(CALLER_ERROR.set, sys.exception())
         with self._lock:
             if not (self._closed or self.loop.is_closed()):
-                return context.run(asyncio.run_coroutine_threadsafe, coroutine, self.loop)
+                return context.run(self._start, coroutine)
         coroutine.close()
         raise Unavailable("the client is closed", reason=Reason.STOPPING)
+
+    def _start[T](self, coroutine: Coroutine[object, None, T]) -> concurrent.futures.Future[T]:
+        """Do what `asyncio.run_coroutine_threadsafe` does, which needs two more iterations of the loop."""
+        future: concurrent.futures.Future[T] = concurrent.futures.Future()
+        self.loop.call_soon_threadsafe(_start_task, self.loop, coroutine, future)
+        return future
 
 
 class BorrowedPortal(Portal):
@@ -120,6 +128,9 @@ class BorrowedPortal(Portal):
 
     def close(self, last: Callable[[], Coroutine[object, None, None]]) -> None:
         """Do nothing, since the loop and the client belong to the program."""
+
+    def _start[T](self, coroutine: Coroutine[object, None, T]) -> concurrent.futures.Future[T]:
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop)  # Its task factory may not start tasks eagerly.
 
 
 class SyncIterator[T]:
@@ -179,6 +190,38 @@ class SyncIterator[T]:
             self._step.cancel()
             await asyncio.wait((self._step,))
         await self._inner.aclose()
+
+
+def _start_task[T](
+    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, None, T], future: concurrent.futures.Future[T]
+) -> None:
+    if future.cancelled():
+        coroutine.close()
+        return
+    task = loop.create_task(_settling(future, coroutine), eager_start=True)
+    future.add_done_callback(partial(_pass_cancel_on, task))
+
+
+def _pass_cancel_on(task: asyncio.Task[None], future: concurrent.futures.Future[Any]) -> None:
+    if future.cancelled():
+        with suppress(RuntimeError):  # The loop has been closed.
+            task.get_loop().call_soon_threadsafe(task.cancel)
+
+
+async def _settling[T](future: concurrent.futures.Future[T], coroutine: Coroutine[object, None, T]) -> None:
+    """Give a future the outcome of a coroutine, unless its caller has cancelled it."""
+    try:
+        result = await coroutine
+    except asyncio.CancelledError, GeneratorExit:
+        future.cancel()
+        raise
+    except BaseException as error:  # noqa: BLE001 - the caller gets it
+        if future.set_running_or_notify_cancel():
+            future.set_exception(error)
+        del future  # The traceback refers to this frame.
+    else:
+        if future.set_running_or_notify_cancel():
+            future.set_result(result)
 
 
 async def _called[T](function: Callable[[], T]) -> T:

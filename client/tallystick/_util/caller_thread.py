@@ -12,7 +12,7 @@ import functools
 import inspect
 import queue
 from collections.abc import Callable, Coroutine
-from typing import Final, cast
+from typing import Any, Final, cast
 
 type Submit[T] = Callable[[Coroutine[object, None, T]], concurrent.futures.Future[T]]
 """Starts a coroutine on the event loop, from another thread."""
@@ -55,12 +55,13 @@ def run_with_callbacks[T](
     Args:
         if_cancelled: returns the error to raise if the coroutine was cancelled.
     """
-    errands: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+    here = CallerThread(loop)
+    results: list[T] = []
     errors: list[BaseException] = []
 
     async def run() -> T:
         try:
-            return await make(CallerThread(loop, errands.put))
+            results.append(result := await make(here))
         except Exception as error:
             errors.append(error)  # asyncio replaces some errors on their way between threads, even by a cancel.
             raise
@@ -68,12 +69,13 @@ def run_with_callbacks[T](
             if (task := asyncio.current_task()) and not task.cancelling():  # It is the error of a callback.
                 errors.append(error)
             raise
+        return result
 
     future = submit(run())
-    future.add_done_callback(lambda _: errands.put(None))
     try:
-        while (errand := errands.get()) is not None:
-            errand()
+        here.serve_until(future)
+        if results:  # Each question to the future would take its lock.
+            return results.pop()
         if errors or future.cancelled():
             raise errors.pop() if errors else if_cancelled()  # noqa: TRY301
         return result_of(future)
@@ -85,9 +87,15 @@ def run_with_callbacks[T](
 class CallerThread:
     """Lets the thread of the loop call functions on the thread of the caller."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, send: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._send = send
+        self._errands: queue.SimpleQueue[object] = queue.SimpleQueue()
+
+    def serve_until(self, future: concurrent.futures.Future[Any]) -> None:
+        """Call the wrapped functions on this thread until a future is done."""
+        future.add_done_callback(self._errands.put)
+        while isinstance(errand := self._errands.get(), functools.partial):
+            errand()
 
     def __call__[T](self, given: T) -> T:
         """Wrap a function in a coroutine function that calls it on the caller's thread. Return other values as is."""
@@ -96,18 +104,20 @@ class CallerThread:
 
         async def called(*args: object, **kwargs: object) -> object:
             answer: asyncio.Future[object] = self._loop.create_future()
-            context = contextvars.copy_context()
-            self._send(lambda: self._run(answer, lambda: _run_in(context, lambda: given(*args, **kwargs))))
+            call = functools.partial(given, *args, **kwargs)
+            self._errands.put(functools.partial(self._run, answer, contextvars.copy_context(), call))
             result = await answer
             return await result if inspect.isawaitable(result) else result  # a coroutine function runs on the loop
 
         functools.update_wrapper(called, given)
         return cast("T", called)
 
-    def _run(self, answer: asyncio.Future[object], function: Callable[[], object]) -> None:
+    def _run(
+        self, answer: asyncio.Future[object], context: contextvars.Context, function: Callable[[], object]
+    ) -> None:
         """Run a function on the caller's thread. Exceptions such as KeyboardInterrupt are raised there."""
         try:
-            result = function()
+            result = _run_in(context, function)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the coroutine gets it
             self._loop.call_soon_threadsafe(_fail, answer, error)
         else:
