@@ -499,7 +499,7 @@ def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -
     """If the function of a run is a method, note its object's fields, or refuse them if the noted ones differ."""
     function = without_partial(function)
     owner = None if inspect.isfunction(function) else getattr(function, "__self__", function)
-    fields = {} if owner is None or isinstance(owner, type) else plain_fields(owner)
+    fields = {} if isinstance(owner, type) else plain_fields(owner)
     if (noted := notes.get(OBJECT, _OBJECT_KEY)) is None:
         if fields:
             notes.add(OBJECT, _OBJECT_KEY, fields, cause)

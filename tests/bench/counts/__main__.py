@@ -3,8 +3,8 @@
     python -m tests.bench.counts [CASE ...] [--show PROCESS] [--by-file]
 
 The cases are `busy` (a folder with 64 callers), `alone` (a folder with one caller), `blocking` (one step of a blocking
-run on a folder), `cluster` and `cluster-alone` (three nodes). `--show` lists what one process has called, such as
-`worker`, `node` or `leader`.
+run on a folder), `plain` (a whole blocking run), `cluster` and `cluster-alone` (three nodes). `--show` lists what one
+process has called, such as `worker`, `node` or `leader`.
 """
 
 import argparse
@@ -38,6 +38,7 @@ CASES = {
     "busy": Case(0, ("worker", "caller"), 64, 640),
     "alone": Case(0, ("worker", "caller"), 1, 100),
     "blocking": Case(0, ("blocking",), 1, 300),
+    "plain": Case(0, ("plain",), 1, 100),
     "cluster": Case(3, ("worker", "caller"), 64, 640),
     "cluster-alone": Case(3, ("worker", "caller"), 1, 100),
 }

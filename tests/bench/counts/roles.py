@@ -48,15 +48,19 @@ async def caller(endpoints):
             print("done", flush=True)
 
 
-def blocking(endpoints):
+def blocking(endpoints, *, has_one_run):
     with tallystick.sync.connect(endpoints, timeout_s=60) as client:
         print("ready", flush=True)
         for line in sys.stdin:
-            steps = int(line.split()[1])
-            assert client.agent(uuid.uuid4().hex).run(blocking_flow, steps) == steps
+            count = int(line.split()[1])
+            for steps in [count] if has_one_run else [3] * count:
+                assert client.agent(uuid.uuid4().hex).run(blocking_flow, steps) == steps
             print("done", flush=True)
 
 
 if __name__ == "__main__":
     role, address = sys.argv[1:]
-    blocking(address) if role == "blocking" else asyncio.run({"worker": worker, "caller": caller}[role](address))
+    if role in ("blocking", "plain"):
+        blocking(address, has_one_run=role == "blocking")
+    else:
+        asyncio.run({"worker": worker, "caller": caller}[role](address))
