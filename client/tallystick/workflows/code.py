@@ -25,7 +25,7 @@ from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
-from tallystick.workflows.loop_hooks import hook
+from tallystick.workflows.loop_hooks import start_workflow
 from tallystick.workflows.values import Suspended
 
 EXECUTING: Final[set[ref[asyncio.Future[object]]]] = set()
@@ -77,8 +77,7 @@ class Code:
         if self.is_blocking:
             self.future = self._start_thread(function)
         else:
-            hook(self._run.loop)
-            self.future = self.main = self._run.main_task = asyncio.create_task(self._awaited(function))
+            self.future = self.main = self._run.main_task = start_workflow(self._run.loop, self._awaited(function))
         EXECUTING.add(ref(self.future, EXECUTING.discard))  # A closed event loop calls no callbacks.
         self.future.add_done_callback(self._on_end)
         return self.future

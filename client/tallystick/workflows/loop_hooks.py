@@ -25,15 +25,19 @@ from tallystick.runs.threads import AwaitedThread
 _hooked: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
 
-def hook(loop: asyncio.AbstractEventLoop) -> None:
-    """Wrap the methods of a loop, unless that has been done."""
-    if loop in _hooked:
-        return
+def start_workflow(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    """Start the task of a workflow's function, and watch what that starts."""
+    if loop not in _hooked:
+        _hook(loop)
+    return loop.create_task(_MainTask(coroutine))
+
+
+def _hook(loop: asyncio.AbstractEventLoop) -> None:
     plain_task, plain_job = loop.create_task, loop.run_in_executor
 
     def create_task(coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
         scope = CURRENT.get() or (options.get("context") or {}).get(CURRENT.variable)
-        if scope is None or not (scope.run.workflow and asyncio.iscoroutine(coro)):
+        if scope is None or type(coro) is _MainTask or not (scope.run.workflow and asyncio.iscoroutine(coro)):
             return plain_task(coro, **options)
         scope.failures.task_begins(sys.exception())
         task = plain_task(_WithoutExit(coro), **options)
@@ -104,6 +108,10 @@ class _WithoutExit(InLane):
             raise RuntimeError("a task of the workflow called sys.exit") from error  # noqa: TRY004 - no wrong type
         if not _has_default_interrupt():
             raise RuntimeError("the code of the workflow raised KeyboardInterrupt") from error
+
+
+class _MainTask(_WithoutExit):
+    """The workflow's function. Its run knows that task already."""
 
 
 def _has_default_interrupt() -> bool:
