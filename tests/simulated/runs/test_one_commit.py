@@ -13,8 +13,10 @@ import tallystick
 from tallystick import Invalid, StaleOwner, StepStatus, ops
 from tallystick.leases.lease import Lease
 from tallystick.v1 import step_pb2
+from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state import steps as stored_steps
+from tallystick_node.versions import NEWEST_VERSION, OLDEST_VERSION
 from tests.simulated.harness.lost_answers import lost_answer
 from tests.simulated.workflows.harness import happened, note, simulated
 from tests.support.beside_runs import beside_run
@@ -230,6 +232,82 @@ async def test_a_step_whose_answer_was_lost_is_not_repeated(cluster, client):
     await lost_answer(client, "EndStep", client.agent("a").run(notes, 1))
     await client.agent("a").run(notes, 1)
     assert happened == [0]
+
+
+@pytest.mark.parametrize(
+    ("versions", "commands"),
+    [
+        ((NEWEST_VERSION, NEWEST_VERSION), ["StoreStep", "StoreStep"]),
+        ((OLDEST_VERSION, OLDEST_VERSION), ["BeginStep", "EndStep", "BeginStep", "EndStep"]),
+        ((OLDEST_VERSION, NEWEST_VERSION), ["BeginStep", "EndStep", "StoreStep"]),
+    ],
+    ids=["upgraded", "not upgraded", "upgraded in between"],
+)
+@simulated()
+async def test_a_quick_step_is_one_command_and_its_retry_gets_the_first_answer(
+    cluster, client, monkeypatch, versions, commands
+):
+    agent, proposed, propose, answers = client.agent("a"), [], ReplicatedLog.propose, []
+
+    def noting(log, data, timeout_s):
+        proposed.extend(type(getattr(each, "command", each)).__name__ for each in decode_commands(data))
+        return propose(log, data, timeout_s)
+
+    async with agent.lease() as lease:
+        request = step_pb2.EndStepRequest(
+            agent=agent._ref, name="s", attempt=1, result=b"1", begins=True, epoch=lease.epoch, idempotency_key="k"
+        )
+        with monkeypatch.context() as patched:
+            patched.setattr(ReplicatedLog, "propose", noting)
+            for version in versions:
+                patched.setattr(ReplicatedLog, "version", version)
+                answers.append(
+                    await client._calls.write(lambda node: node.steps.EndStep, request, key="k", timeout_s=5)
+                )
+    assert proposed == commands
+    assert [each.replayed for each in answers] == [False, True]
+    assert answers[0].step == answers[1].step
+    assert [(each.kind, each.payload) async for each in agent.log()] == [
+        ("step.begun", {"step": "s", "attempt": 1}),
+        ("step.completed", {"step": "s", "attempt": 1, "result": 1}),
+    ]
+
+
+@pytest.mark.parametrize("iterations", [0, 1, 2, 5])
+@simulated()
+async def test_a_step_that_has_returned_is_stored_although_its_run_is_cancelled(cluster, client, iterations):
+    async def cancel():
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        running.cancel()
+
+    @tallystick.step
+    async def last_word():
+        happened.append(asyncio.create_task(cancel()))
+
+    async def work(_agent):
+        await last_word()
+        await asyncio.sleep(1)
+
+    running = asyncio.create_task(client.agent("a").run(work))
+    await asyncio.wait([running])
+    assert running.cancelled()
+    await client.agent("a").run(work)
+    assert len(happened) == 1
+
+
+@simulated()
+async def test_each_slow_step_is_shown_after_the_same_time(cluster, client):
+    async def work(_agent):
+        async with asyncio.TaskGroup() as group:
+            for seconds in (0.05, 1, 2):
+                group.create_task(nap(seconds))
+                await asyncio.sleep(0.03)
+
+    await client.agent("a").run(work)
+    log, (_, *slow) = [each async for each in client.agent("a").log()], await calls_of(client.agent("a"))
+    shown_after_s = [(log[step.begun_seq - 1].time - step.begun).total_seconds() for step in slow]
+    assert shown_after_s == pytest.approx([0.1, 0.1], abs=0.005)
 
 
 @simulated()

@@ -62,6 +62,16 @@ async def test_a_caller_that_is_cancelled_as_the_answer_comes_gives_back_too() -
     assert not lock.taken
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_closing_waits_for_a_request_that_is_sent_again_after_a_cancel(*, is_cancelled: bool) -> None:
+    lock, ending = Lock(), Background()
+    task = asyncio.create_task(ending.insist(lambda: lock.take(1)))
+    await (cancelled(task) if is_cancelled else asyncio.sleep(0))
+    asyncio.get_running_loop().call_later(0.01, lock.answers.set)
+    await ending.close()
+    assert lock.taken == {1}
+
+
 async def test_a_refusal_is_the_callers_and_nothing_is_given_back() -> None:
     async def refused() -> int:
         raise Conflict("another has it")
