@@ -8,7 +8,7 @@ from typing import Final
 
 import orjson
 
-from tallystick._model.binary import from_stored
+from tallystick._model.binary import START_UTF8, from_stored
 from tallystick._model.json import JSON, dumps, encode
 from tallystick.errors import Invalid, Reason
 
@@ -36,8 +36,8 @@ def from_text(text: str) -> JSON:
         value = json.loads(text, object_pairs_hook=_object)
     except (ValueError, RecursionError) as error:
         raise Invalid(f"not JSON: {error}", reason=Reason.INVALID_JSON) from error
-    encode(value)  # refuses NaN, and integers beyond 64 bits
-    result: JSON = from_stored(value)
+    has_marks = START_UTF8 in encode(value)  # That refuses NaN, and integers beyond 64 bits.
+    result: JSON = from_stored(value) if has_marks else value
     return result
 
 

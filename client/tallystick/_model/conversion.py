@@ -14,7 +14,7 @@ import functools
 import inspect
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -25,7 +25,8 @@ from zoneinfo import ZoneInfo
 
 import orjson
 
-from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps, encode, with_place
+from tallystick._model.binary import START_UTF8
+from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps, encode, plain_copy, with_place
 from tallystick._model.secret import Secret
 from tallystick.errors import Invalid, Reason
 
@@ -42,9 +43,21 @@ def to_json(value: object, *, has_unset_nulls: bool = True) -> JSON:
     Raises:
         Invalid: it cannot be converted; the message names the type.
     """
-    converted = _convert(value, 0, _dumped if has_unset_nulls else _without_unset_nulls)
-    text = encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
-    return decode(text) if b"secret" in text else converted  # That replaces each `Secret` by its reference.
+    converted, text = _checked(value, _dumped if has_unset_nulls else _without_unset_nulls)
+    return _with_references(converted, text)
+
+
+def _checked(value: object, dump: _Dump) -> tuple[JSON, bytes]:
+    """Return the converted value and its text. A value that was plain JSON gets none, as it has no secrets or bytes."""
+    if (copy := plain_copy(value)) is not None:
+        return copy, b""
+    converted = _convert(value, 0, dump)
+    return converted, encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
+
+
+def _with_references(converted: JSON, text: bytes) -> JSON:
+    """Return the value with the reference of each `Secret` in its place."""
+    return decode(text) if b"secret" in text else converted
 
 
 def is_beyond_json(value: object) -> bool:
@@ -73,14 +86,14 @@ def sent_json(value: object) -> JSON:
 
     `encode` takes those, and only they may be stored as references.
     """
-    converted = _convert(value, 0)
-    encode(converted)
-    return converted
+    return _checked(value, _dumped)[0]
 
 
 def argument_json(value: object) -> JSON:
     """Do the same as `to_json`, but with text for bytes in UTF-8: both name the same call."""
-    return _with_text(to_json(value))
+    converted, text = _checked(value, _dumped)
+    converted = _with_references(converted, text)
+    return converted if text.isascii() or START_UTF8 not in text else _with_text(converted)
 
 
 def is_argument(value: object, converted: JSON) -> bool:
@@ -209,6 +222,8 @@ def _convert(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
         raise Invalid(f"the value is nested deeper than {MAX_DEPTH} levels", reason=Reason.TOO_DEEP)
     if kind is dict:
         return _object(cast("dict[Any, object]", value), depth, dump)
+    if kind is list or kind is tuple:
+        return _array(cast("list[Any]", value), depth, dump)
     if isinstance(value, Secret):
         return cast("JSON", value)
     if isinstance(value, enum.Enum):
@@ -220,15 +235,20 @@ def _convert(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
     if isinstance(value, Mapping):
         return _object(value, depth, dump)
     if isinstance(value, list | tuple):
-        return [_convert(item, depth + 1, dump) for item in value]
+        return _array(value, depth, dump)
     if isinstance(value, set | frozenset):
         return sorted((_convert(item, depth + 1, dump) for item in value), key=_sort_key)
     return _convert_other(value, depth, dump)
 
 
+def _array(value: Iterable[Any], depth: int, dump: _Dump) -> list[JSON]:
+    return [item if type(item) in _KEPT else _convert(item, depth + 1, dump) for item in value]
+
+
 def _object(value: Mapping[Any, Any], depth: int, dump: _Dump = _dumped) -> dict[str, JSON]:
     converted = {
-        _key(key): item if type(item) in _KEPT else _convert(item, depth + 1, dump) for key, item in value.items()
+        key if type(key) is str else _key(key): item if type(item) in _KEPT else _convert(item, depth + 1, dump)
+        for key, item in value.items()
     }
     if len(converted) < len(value):
         raise _refused(value, "two of its keys have the same text")

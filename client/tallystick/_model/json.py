@@ -131,6 +131,8 @@ _HAS_BYTES: Final = START_UTF8.decode()
 _COPIED_BYTES: Final = 1024 * 1024
 """A text of this size is copied. orjson's own keeps about 16 times its size reserved, and orjson crashes the process if
 a limit on the address space leaves too little for the next one."""
+_ORJSON_DEPTH: Final = 255
+"""The nesting at which orjson refuses to encode a value."""
 _PLAIN: Final = frozenset({str, bytes, int, bool, type(None)})
 
 
@@ -169,6 +171,26 @@ def dumps(value: object, options: int = 0) -> bytes:
         del text
         text = orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
     return text if len(text) < _COPIED_BYTES else bytes(memoryview(text))
+
+
+def plain_copy(value: object) -> JSON:
+    """Return a copy of a dict or a list that is JSON already and has no bytes, and None for any other value.
+
+    It takes no step of Python for each item. Whatever orjson converts, such as a tuple or NaN, differs from its copy.
+    """
+    if type(value) not in (dict, list):
+        return None
+    try:
+        text = orjson.dumps(value, option=_OPTIONS)
+        if len(text) > 2 * MAX_DEPTH:
+            nested = value  # The lists around it lower orjson's limit to ours.
+            for _ in range(_ORJSON_DEPTH - MAX_DEPTH + 1):
+                nested = [nested]
+            orjson.dumps(nested, option=_OPTIONS)
+        copy: JSON = orjson.loads(text)
+    except orjson.JSONEncodeError, orjson.JSONDecodeError:
+        return None
+    return copy if copy == value else None
 
 
 def _find_invalid(value: JSONLike, check: Callable[[Any], object], depth: int = 0) -> str | None:
@@ -237,10 +259,8 @@ def decode(text: bytes) -> JSON:
 
 
 def _check(value: JSONLike, depth: int) -> None:
-    """Refuse values that orjson would convert silently."""
+    """Refuse values that orjson would convert silently. The value is of no type in `_PLAIN`."""
     kind = type(value)
-    if kind in _PLAIN:
-        return
     if depth >= MAX_DEPTH:
         raise Invalid(
             f"the value is nested deeper than {MAX_DEPTH} levels",
@@ -254,10 +274,12 @@ def _check(value: JSONLike, depth: int) -> None:
         for key, item in value.items():
             if type(key) is not str:
                 raise Invalid(f"not JSON: the key {key!r} is not a string", reason=Reason.INVALID_JSON)
-            _check(item, depth + 1)
-    elif isinstance(value, list | tuple) and kind in (list, tuple):
+            if type(item) not in _PLAIN:
+                _check(item, depth + 1)
+    elif isinstance(value, (list, tuple)) and kind in (list, tuple):
         for item in value:
-            _check(item, depth + 1)
+            if type(item) not in _PLAIN:
+                _check(item, depth + 1)
     elif kind not in (PayloadRef, Secret):
         raise Invalid(f"not JSON: a value of type {kind.__qualname__}", reason=Reason.INVALID_JSON)
 

@@ -9,15 +9,18 @@ import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import reduce
+from http import HTTPMethod, HTTPStatus
 from typing import Any, NamedTuple
 from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, Field
 
-from tallystick import Invalid
+from tallystick import Invalid, Reason
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
+from tallystick._model.json import MAX_DEPTH
 from tallystick.runs.json_conversion import Types
 from tests.support.typed_values import types_of
 
@@ -57,10 +60,32 @@ AT = datetime(2026, 1, 2, tzinfo=UTC)
         (Draft(theText="hi", tags={"b", "a"}), {"theText": "hi", "tags": ["a", "b"]}),
         ([Decimal("1.50")], ["1.50"]),
         (Colour.RED, "red"),
+        ([Colour.RED, ID, (1.0, -0.0)], ["red", str(ID), [1.0, -0.0]]),
+        ([HTTPStatus.OK, HTTPMethod.GET, True, 1e16, 2**64 - 1], [200, "GET", True, 1e16, 2**64 - 1]),
+        ({"b": b"text", "a": "\ufdd0bytes:text"}, {"b": b"text", "a": "\ufdd0bytes:text"}),
+        (["\ufdd0bytes:text", {"$secret": "a"}], ["\ufdd0bytes:text", {"$secret": "a"}]),
     ],
 )
 def test_values_become_json(value: object, expected: object) -> None:
-    assert to_json(value) == expected
+    assert repr(to_json(value)) == repr(expected)
+
+
+def test_plain_json_is_copied() -> None:
+    messages = [{"parts": ["a"]}]
+    converted = to_json(messages)
+    messages[0]["parts"].append("b")
+    assert converted == [{"parts": ["a"]}]
+
+
+@pytest.mark.parametrize("depth", [MAX_DEPTH + 1, MAX_DEPTH + 2, 254, 255, 256])
+def test_plain_json_has_the_same_limit_of_depth(depth: int) -> None:
+    def nested(levels: int) -> object:
+        return reduce(lambda inner, _: [inner], range(levels - 1), list[object]())
+
+    assert to_json(nested(MAX_DEPTH)) == nested(MAX_DEPTH)
+    with pytest.raises(Invalid) as caught:
+        to_json(nested(depth))
+    assert caught.value.reason is Reason.TOO_DEEP
 
 
 @pytest.mark.parametrize(
@@ -69,8 +94,9 @@ def test_values_become_json(value: object, expected: object) -> None:
     ids=lambda value: type(value).__name__,
 )
 def test_other_values_are_refused(value: object) -> None:
-    with pytest.raises(Invalid):
-        to_json(value)
+    for each in (value, [value]):
+        with pytest.raises(Invalid):
+            to_json(each)
 
 
 def test_a_generator_is_refused_and_not_consumed() -> None:
