@@ -45,7 +45,7 @@ from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
 from tallystick.errors import Invalid
 from tallystick.history.branches import fork_team
-from tallystick.leases.lease import DEFAULT_TTL_S, ClaimedLease, ClientLeases, Lease
+from tallystick.leases.lease import DEFAULT_TTL_S, ClientLeases, Lease
 from tallystick.leases.renewals import Renewals
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
@@ -949,7 +949,7 @@ class Client:
         ttl_s: float,
         blocking: Blocking | None = None,
     ) -> object:
-        if fence.is_held and isinstance(fence.lease, Lease) and not isinstance(fence.lease, ClaimedLease):
+        if fence.is_held and isinstance(fence.lease, Lease):
             raise Invalid(
                 f"a workflow needs the lease of agent {ref.agent!r}, which this Agent object holds: call run after "
                 "the lease's block, or use start",

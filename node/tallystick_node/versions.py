@@ -40,6 +40,8 @@ class Since(enum.IntEnum):
     """The edits that runs make to one context take turns."""
     WHOLE_STEPS = 9
     """One command begins and ends a step."""
+    WORKER_LEASES = 9
+    """One command renews all runs of a worker."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

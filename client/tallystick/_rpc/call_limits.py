@@ -63,3 +63,9 @@ ASK_OTHERS_S: Final = 1.0
 """Time for which such a watch waits for the answers of the other nodes."""
 REFERENCES_KEPT: Final = 1024
 """Names of agents that a client process keeps in the form in which calls carry them."""
+
+REQUEST_LEASES: Final = 200
+"""Maximum number of leases in one request of a client, which is the node's limit."""
+
+RUNS_RENEWED: Final = 10_000
+"""Runs that the lease of a worker renews with one command. A worker with more runs sends several."""

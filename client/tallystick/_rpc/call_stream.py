@@ -44,6 +44,7 @@ _SHARED: Final[dict[str, Callable[[Any], bool]]] = {
     "WatchPause": lambda _: True,
     "WatchPermit": lambda _: True,
     "WatchValue": lambda _: True,
+    "WatchWork": lambda _: True,
     "Watch": lambda request: request.agent.startswith(QUESTIONS),
 }
 """Which streams share the connection. A busy watch doesn't, since each message would take a round trip."""

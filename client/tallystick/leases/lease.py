@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
@@ -23,14 +23,13 @@ from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.calls import Answer, Calls
-from tallystick._rpc.environment import SystemEnvironment
+from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
-from tallystick.leases.renewals import Renewals
-from tallystick.leases.watchdog import BlockedRenewal, expected_to_block
-from tallystick.leases.write_epoch import FencedRequest, Upkeep, WriteEpoch
+from tallystick.leases.renewals import RETRY_PAUSE_S, Renewals
+from tallystick.leases.watchdog import RENEWALS, BlockedRenewal
+from tallystick.leases.write_epoch import Upkeep, WriteEpoch
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 
 if TYPE_CHECKING:
@@ -40,17 +39,11 @@ if TYPE_CHECKING:
 DEFAULT_TTL_S: Final = 10.0
 DEFAULT_WAIT_S: Final = 30.0
 
-RENEWALS: Final = 3
-"""Number of renewals within `ttl_s`."""
-
 RELEASE_TIMEOUT_S: Final = 5.0
 """How long leaving the block tries to release the lease. After that, it expires by itself."""
 
 _LOOK_EVERY_S: Final = 0.1
 """The interval at which a waiting client checks whether the holder of a lease in a folder is dead."""
-
-_PAUSE_S: Final = 0.05
-"""Pause between a failed renewal and the next."""
 
 _MAIN: Final = "main"
 
@@ -193,25 +186,15 @@ class Lease:
         remaining_s = self.remaining_s
         return remaining_s if remaining_s > self._ttl_s / 2 else 0.0
 
-    @contextmanager
-    def _renew_while_blocked(self) -> Iterator[None]:
-        renewal = self._blocked_renewal()
-        with expected_to_block(), nullcontext() if renewal is None else renewal.running():
-            yield
+    def _renew_while_blocked(self) -> AbstractContextManager[None]:
+        return self._leases.renewals.watchdog.blocked(self._watched, self._ttl_s / RENEWALS)
 
     def _renew_in_step(self, name: str) -> AbstractContextManager[None]:
-        renewal = self._blocked_renewal()
-        return nullcontext() if renewal is None else self._leases.renewals.watchdog.step(name, renewal)
+        return self._leases.renewals.watchdog.step(name, self._watched)
 
-    def _blocked_renewal(self) -> BlockedRenewal | None:
-        """Return what renews the lease from another thread. In a simulation, functions take no time and need none."""
-        if not isinstance(self._calls.runtime, SystemEnvironment):
-            return None
-        request = lease_pb2.RenewLeaseRequest(agent=self._ref, epoch=self.epoch)
-        pause_s = self._ttl_s / RENEWALS
-        return BlockedRenewal(
-            self._calls, request, pause_s, lambda: self.is_held, lambda: self._confirmed_s, self._confirm
-        )
+    @property
+    def _watched(self) -> _Watched:
+        return _Watched(self, self._ref, self._confirm)
 
     def _keep(self) -> None:
         self._keeping = asyncio.create_task(self._renew_until_lost())
@@ -237,12 +220,12 @@ class Lease:
             raise self._lost_error()
         self._keep()
 
-    def _confirm(self, sent_s: float) -> None:
+    def _confirm(self, sent_s: float, _lost: Sequence[int] = ()) -> None:
         """Record that the renewal that was sent at this time succeeded. Safe to call from any thread."""
         self._confirmed_s = max(self._confirmed_s, sent_s)
 
     async def _renew(
-        self, send: Callable[[lease_pb2.RenewLeaseRequest, float | None], Awaitable[None]], timeout_s: float | None
+        self, send: Callable[[lease_pb2.RenewLeaseRequest, float | None], Awaitable[object]], timeout_s: float | None
     ) -> None:
         if not self.is_held:
             self.lose()
@@ -404,7 +387,33 @@ class Lease:
             except Refused:
                 return
             except TallystickError:  # no majority: retry while time is left
-                await renewals.sleep(min(_PAUSE_S, self.remaining_s))
+                await renewals.sleep(min(RETRY_PAUSE_S, self.remaining_s))
+
+
+class _Watched(NamedTuple):
+    """A lease as the watchdog sees it. Two of one lease are equal."""
+
+    lease: Lease
+    ref: common_pb2.AgentRef
+    confirm: Callable[[float, Sequence[int]], None]
+
+    def __hash__(self) -> int:
+        return hash(self.lease)
+
+    @property
+    def agent(self) -> str:
+        return self.ref.agent
+
+    @property
+    def keeper(self) -> _Watched:
+        return self
+
+    def is_due(self, periods: float) -> bool:
+        return 0 < self.lease.remaining_s < self.lease.ttl_s * (1 - periods / RENEWALS)
+
+    def blocked_renewals(self, _leases: Sequence[_Watched]) -> list[BlockedRenewal]:
+        request = lease_pb2.RenewLeaseRequest(agent=self.ref, epoch=self.lease.epoch)
+        return [BlockedRenewal(request, self.lease.ttl_s / RENEWALS, self.confirm)]
 
 
 async def release_lease(
@@ -485,71 +494,3 @@ class ManagedLease(Lease):
     async def newest_epoch(self) -> int:
         """Return the epoch of the log's newest lease, whoever holds it or has held it."""
         return (await self._describe()).lease.epoch
-
-
-class ClaimedLease(Lease):
-    """A lease that came with the claim of a run. It is renewed from the start, and ending the run releases it.
-
-    Args:
-        sent_s: when the claim was sent, by the client's steady clock.
-    """
-
-    def __init__(
-        self,
-        leases: ClientLeases,
-        ref: common_pb2.AgentRef,
-        fence: WriteEpoch,
-        actor: str,
-        holder: str,
-        ttl_s: float,
-        epoch: int,
-        sent_s: float,
-    ) -> None:
-        super().__init__(leases, ref, fence, actor=actor, holder=holder, ttl_s=ttl_s, wait_s=0)
-        held = lease_pb2.LeaseInfo(agent=ref, epoch=epoch, holder=holder, change=lease_pb2.LEASE_CHANGE_ACQUIRED)
-        self._info, self._confirmed_s = convert.lease_info(held), sent_s
-        self._has_ended = False
-        self.on_lost: Callable[[], None] | None = None
-        self._keep()
-        # The fence keeps it for good, so that code which outlives the run cannot write without a lease.
-        fence.take(self, self._upkeep())
-
-    async def send[T](self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
-        """Send a write under this lease, as the agent's own writes are sent."""
-        return await self._fence.send(request, send)
-
-    async def ended_by[AnswerT: Answer](self, request: Awaitable[AnswerT]) -> AnswerT:
-        """Return the answer to a request that releases the lease on the nodes."""
-        try:
-            answer = await request
-        except StaleOwner:
-            self.lose()
-            raise
-        self._has_ended = True
-        self.lose()
-        return answer
-
-    def lose(self) -> None:
-        """Stop using and renewing the lease."""
-        super().lose()
-        if self._keeping is not None:
-            self._keeping.cancel()
-        on_lost, self.on_lost = self.on_lost, None
-        if on_lost is not None:
-            on_lost()
-
-    async def give_back(self) -> None:
-        """Release the lease unless its run has done so, so that another worker need not wait until it expires."""
-        if not (self._has_ended or self._calls.closed):
-            request = lease_pb2.ReleaseLeaseRequest(agent=self._ref, epoch=self.epoch, actor=self._actor)
-            with suppress(TallystickError):
-                timeout_s = min(self._calls.timeout_s, RELEASE_TIMEOUT_S)
-                await self._calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=timeout_s)
-
-    async def _raise_epoch(self) -> None:
-        """The run belongs to this epoch, so it is recovered instead."""
-        self.lose()
-        raise self._lost_error()
-
-    def _unlock_holder(self) -> None:
-        """The holder is the worker, which keeps its lock for its other runs."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tallystick._rpc.call_limits import REQUEST_LEASES
 from tallystick._util.routines import routine
 from tallystick.errors import Reason, TallystickError, error_for
 from tallystick.leases.watchdog import Watchdog
@@ -19,8 +20,8 @@ from tallystick.v1 import lease_pb2
 if TYPE_CHECKING:
     from tallystick._rpc.calls import Calls
 
-REQUEST_LEASES: Final = 200
-"""Maximum number of leases in one request, which is the node's limit."""
+RETRY_PAUSE_S: Final = 0.05
+"""Pause between a failed renewal and the next."""
 
 GATHER_S: Final = 0.01
 """How long a renewal waits for others to join its request."""
@@ -46,21 +47,21 @@ class SendsRenewals(NamedTuple):
 
 
 class _Renewal(NamedTuple):
-    """A renewal that waits to be sent. `is_renewed` is False if it must be sent singly."""
+    """A renewal that waits to be sent. `lost` gets what `Renewals.renew` returns, or None if it must be sent singly."""
 
     request: lease_pb2.RenewLeaseRequest
     ends_s: float
-    is_renewed: asyncio.Future[bool]
+    lost: asyncio.Future[Sequence[int] | None]
 
-    def resolve(self, *, is_renewed: bool) -> None:
+    def resolve(self, lost: Sequence[int] | None) -> None:
         """Finish the renewal, unless it is finished."""
-        if not self.is_renewed.done():
-            self.is_renewed.set_result(is_renewed)
+        if not self.lost.done():
+            self.lost.set_result(lost)
 
     def fail(self, reason: str, message: str, metadata: Mapping[str, str]) -> None:
         """Finish the renewal with an error, unless it is finished."""
-        if not self.is_renewed.done():
-            self.is_renewed.set_exception(error_for(reason, message, metadata))
+        if not self.lost.done():
+            self.lost.set_exception(error_for(reason, message, metadata))
 
 
 class Renewals:
@@ -71,7 +72,7 @@ class Renewals:
     """
 
     def __init__(self, calls: Calls) -> None:
-        self.watchdog: Final = Watchdog()
+        self.watchdog: Final = Watchdog(calls)
         self._calls = calls
         self._phase: float | None = None
         self._waiting: list[_Renewal] = []
@@ -88,20 +89,21 @@ class Renewals:
         with routine(AwaitsRenewal(self._calls)):
             await asyncio.sleep(seconds)
 
-    async def renew_single(self, request: lease_pb2.RenewLeaseRequest, timeout_s: float | None) -> None:
-        """Renew one lease at once.
+    async def renew_single(self, request: lease_pb2.RenewLeaseRequest, timeout_s: float | None) -> Sequence[int]:
+        """Renew one lease at once. For the lease of a worker, return the numbers of the runs that it has lost.
 
         Raises:
             Refused: the lease was lost.
             Unavailable, Undecided: no majority answered.
         """
-        await self._calls.write(lambda node: node.leases.RenewLease, request, key="", timeout_s=timeout_s)
+        answer = await self._calls.write(lambda node: node.leases.RenewLease, request, key="", timeout_s=timeout_s)
+        return answer.lost
 
-    async def renew(self, request: lease_pb2.RenewLeaseRequest, timeout_s: float | None) -> None:
+    async def renew(self, request: lease_pb2.RenewLeaseRequest, timeout_s: float | None) -> Sequence[int]:
         """Renew one lease, together with others that are due.
 
-        The request has the shortest time limit of its leases, so it may fail earlier than `timeout_s`. Raises as
-        `renew_single`.
+        The request has the shortest time limit of its leases, so it may fail earlier than `timeout_s`. Returns and
+        raises as `renew_single`.
         """
         ends_s = self._calls.runtime.clock() + (self._calls.timeout_s if timeout_s is None else timeout_s)
         loop = asyncio.get_running_loop()
@@ -109,12 +111,12 @@ class Renewals:
         if not self._waiting:
             loop.call_later(GATHER_S, self._send)
         self._waiting.append(renewal)
-        if not await renewal.is_renewed:
-            await self.renew_single(request, self._remaining_s(ends_s))
+        lost = await renewal.lost
+        return await self.renew_single(request, self._remaining_s(ends_s)) if lost is None else lost
 
     def _send(self) -> None:
         waiting, self._waiting = self._waiting, []
-        waiting = [each for each in waiting if not each.is_renewed.done()]  # without those whose lease was released
+        waiting = [each for each in waiting if not each.lost.done()]  # without those whose lease was released
         for first in range(0, len(waiting), REQUEST_LEASES):
             sending = asyncio.create_task(self._renew_together(waiting[first : first + REQUEST_LEASES]))
             self._sending.add(sending)
@@ -132,7 +134,7 @@ class Renewals:
         except TallystickError as error:
             if error.reason is Reason.DENIED:  # the right to one agent must not end the other leases
                 for renewal in renewals:
-                    renewal.resolve(is_renewed=False)
+                    renewal.resolve(None)
             for renewal in renewals:
                 renewal.fail(error.reason, error.message, error.metadata)
         else:
@@ -140,7 +142,7 @@ class Renewals:
                 if result.reason:
                     renewal.fail(result.reason, result.message, result.metadata)
                 else:
-                    renewal.resolve(is_renewed=True)
+                    renewal.resolve(result.lost)
         finally:
             for renewal in renewals:
                 renewal.fail(Reason.UNDECIDED, "the renewal was not answered", {})

@@ -1,10 +1,11 @@
 """Renew leases on another thread while a step blocks the event loop.
 
 Without that, the lease would run out, and a second worker would run the step at the same time. A plain function is
-known to block, so `BlockedRenewal` renews the lease for as long as it runs. An async step may block too, as a call of a
+known to block, so a thread of its own renews the lease while it runs. An async step may block too, as a call of a
 blocking SDK does, and the watchdog notices that.
 
 - A client has one watchdog thread, which exists only while steps run. It sends nothing while the loop responds.
+- It sends all late leases together, so that a starved loop gets no more work with each run that it has.
 - A lease is renewed only while one of its steps runs, because a program that hangs elsewhere must lose its lease.
 - The execution of a workflow counts as a step, named `WORKFLOW`, so that its code can stop at a breakpoint.
 - A step that is past its time limit does not count. If it is the one that blocks the loop, no other step counts either.
@@ -17,18 +18,23 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Final
+from itertools import batched
+from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 
 from tallystick._model.step_names import readable_name
+from tallystick._rpc.call_limits import REQUEST_LEASES
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.environment import SystemEnvironment
 from tallystick._warnings import WarningCode, warn
 from tallystick.v1 import lease_pb2, lease_pb2_grpc
+
+RENEWALS: Final = 3
+"""Number of renewals within `ttl_s`."""
 
 CHECK_S: Final = 0.1
 """The interval at which the thread checks the event loop."""
@@ -38,79 +44,64 @@ WORKFLOW: Final = ""
 _LATE_PERIODS: Final = 1.25
 """The thread renews a lease after this many of its periods. The event loop does so after at most 1.1."""
 
+_JOINING_PERIODS: Final = 0.1
+"""Other leases are renewed with a late one after this many periods, so that they become due together."""
+
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class BlockedRenewal:
-    """Renews one lease from another thread.
+class BlockedRenewal(NamedTuple):
+    """A renewal that a thread sends.
 
     Attributes:
-        pause_s: time between two renewals.
-        is_held: returns whether the lease is still held.
-        confirmed_s: returns the time at which the last successful renewal was sent.
-        confirm: called with the time at which a successful renewal was sent.
+        confirm: gets the time at which it was sent if it succeeds, and the numbers of the runs that it didn't renew.
     """
 
-    calls: Calls
     request: lease_pb2.RenewLeaseRequest
-    pause_s: float
-    is_held: Callable[[], bool]
-    confirmed_s: Callable[[], float]
-    confirm: Callable[[float], None]
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Renew the lease within the block, which may block the event loop."""
-        ended = threading.Event()
-        thread = threading.Thread(target=self._renew_until, args=(ended,), name="tallystick lease", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            ended.set()
-            thread.join()
-
-    def is_due(self, pauses: float) -> bool:
-        """Return whether the lease is held, and was last renewed more than this many times `pause_s` ago."""
-        return self.is_held() and self.calls.runtime.clock() - self.confirmed_s() > pauses * self.pause_s
-
-    def renew(self, ended: threading.Event | None = None) -> None:
-        """Renew the lease at the first node that answers, unless `ended` is set before."""
-        for endpoint in self.calls.endpoints.all():
-            if (ended is not None and ended.is_set()) or self._renew(endpoint.target, endpoint.credentials):
-                return
-
-    def _renew_until(self, ended: threading.Event) -> None:
-        while not ended.wait(self.pause_s) and self.is_held():
-            self.renew(ended)
-
-    def _renew(self, address: str, credentials: grpc.ChannelCredentials | None, *, may_repeat: bool = True) -> bool:
-        """Renew the lease at one node, over a connection of its own. Return whether the node answered."""
-        token = self.calls.token
-        if token is not None and token.is_due():
-            token.read()
-        with grpc.secure_channel(address, credentials) if credentials else grpc.insecure_channel(address) as channel:
-            sent_s = self.calls.runtime.clock()
-            try:
-                lease_pb2_grpc.LeaseServiceStub(channel).RenewLease(
-                    self.request, timeout=self.pause_s, metadata=() if token is None else token.metadata
-                )
-            except grpc.RpcError as error:
-                if token is not None and error.code() is grpc.StatusCode.UNAUTHENTICATED and may_repeat:
-                    return token.refused({}) and self._renew(address, credentials, may_repeat=False)
-                return error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-            self.confirm(sent_s)
-            return True
+    timeout_s: float
+    confirm: Callable[[float, Sequence[int]], None]
 
 
-@dataclass(eq=False, slots=True)
+class Keeper(Protocol):
+    """What renews one lease, or those of one worker."""
+
+    def blocked_renewals(self, leases: Sequence[Any], /) -> Sequence[BlockedRenewal]:
+        """Return what a thread sends for these of its leases."""
+
+
+class WatchedLease(Protocol):
+    """A lease that any thread may look at."""
+
+    @property
+    def agent(self) -> str:
+        """The name of its agent."""
+
+    @property
+    def keeper(self) -> Keeper:
+        """What renews it."""
+
+    def is_due(self, periods: float) -> bool:
+        """Return whether it is held, and was last renewed more than this many periods ago."""
+
+
 class _RunningStep:
-    name: str
-    renewal: BlockedRenewal
-    task: asyncio.Task[object] | None
-    deadline_s: float = math.inf
-    is_reported: bool = False
+    """The block of a step."""
+
+    __slots__ = ("_outer", "_watchdog", "deadline_s", "is_reported", "lease", "name", "task")
+
+    def __init__(self, watchdog: Watchdog, name: str, lease: WatchedLease) -> None:
+        self._watchdog, self.name, self.lease = watchdog, name, lease
+        self.deadline_s, self.is_reported = math.inf, False
+
+    def __enter__(self) -> None:
+        self.task, self._outer = asyncio.current_task(), _current.get()
+        self._watchdog.add(self)
+        _current.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        _current.set(self._outer)  # a token would be refused if the garbage collector closes the coroutine
+        del self._watchdog.steps[self]
+        self.task = None  # A task that was started in the step keeps it in its context.
 
 
 _current: Final[ContextVar[_RunningStep | None]] = ContextVar("tallystick_running_step", default=None)
@@ -148,7 +139,7 @@ def deadline_mover(limit: asyncio.Timeout) -> Callable[[float | None], None]:
 
 
 @contextmanager
-def expected_to_block() -> Iterator[None]:
+def _expected_to_block() -> Iterator[None]:
     """Do not warn about the current step within this block, in which a plain function blocks the loop by design."""
     step = _current.get()
     if step is None:
@@ -162,31 +153,53 @@ def expected_to_block() -> Iterator[None]:
 
 
 class Watchdog:
-    """Watches the event loop of one client while its steps run."""
+    """Watches the event loop of one client while its steps run. In a simulation, code takes no time and needs none.
 
-    def __init__(self) -> None:
+    Attributes:
+        steps: the running steps, in the order in which they began.
+    """
+
+    def __init__(self, calls: Calls) -> None:
+        self.steps: Final[dict[_RunningStep, None]] = {}
+        self._calls = calls
+        self._is_real = isinstance(calls.runtime, SystemEnvironment)
         self._lock = threading.Lock()
-        self._steps: dict[_RunningStep, None] = {}
-        """The running steps, in the order in which they began."""
         self._has_thread = False
 
-    @contextmanager
-    def step(self, name: str, renewal: BlockedRenewal) -> Iterator[None]:
-        """Renew a lease whenever the event loop is blocked within the block, in which a step runs."""
-        step = _RunningStep(name, renewal, asyncio.current_task())
+    def step(self, name: str, lease: WatchedLease) -> AbstractContextManager[None]:
+        """Return the block of a step, within which a lease is renewed whenever the event loop is blocked."""
+        return _RunningStep(self, name, lease) if self._is_real else nullcontext()
+
+    def add(self, step: _RunningStep) -> None:
+        """Watch a step that begins."""
         with self._lock:
             if not self._has_thread:
                 loop = asyncio.get_running_loop()
                 threading.Thread(target=self._watch, args=(loop,), name="tallystick watchdog", daemon=True).start()
                 self._has_thread = True
-            self._steps[step] = None
-        outer = _current.get()
-        _current.set(step)
-        try:
+            self.steps[step] = None
+
+    @contextmanager
+    def blocked(self, lease: WatchedLease, period_s: float) -> Iterator[None]:
+        """Renew a lease within the block, which may block the event loop."""
+        if not self._is_real:
             yield
+            return
+        ended = threading.Event()
+        arguments = (lease, period_s, ended)
+        thread = threading.Thread(target=self._renew_until, args=arguments, name="tallystick lease", daemon=True)
+        thread.start()
+        try:
+            with _expected_to_block():
+                yield
         finally:
-            _current.set(outer)  # a token would be refused if the garbage collector closes the coroutine
-            self._steps.pop(step)
+            ended.set()
+            thread.join()
+
+    def _renew_until(self, lease: WatchedLease, period_s: float, ended: threading.Event) -> None:
+        while not ended.wait(period_s):
+            if lease.is_due(0):
+                self._send(lease.keeper.blocked_renewals([lease]), ended)
 
     def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
         has_responded = threading.Event()
@@ -204,22 +217,63 @@ class Watchdog:
 
     def _is_needed(self, loop: asyncio.AbstractEventLoop) -> bool:
         with self._lock:
-            self._has_thread = bool(self._steps) and not loop.is_closed()
+            self._has_thread = bool(self.steps) and not loop.is_closed()
             return self._has_thread
 
     def _renew(self, blocking: asyncio.Task[object] | None) -> None:
         """Renew the leases that the event loop is late for, while this task blocks it."""
-        steps, now_s = list(self._steps), time.monotonic()
-        suspects = [step for step in steps if step.task is blocking]
+        steps, now_s = list(self.steps), time.monotonic()
+        suspects = [step for step in steps if blocking is not None and step.task is blocking]
         if any(step.deadline_s <= now_s for step in suspects):
             return
-        in_steps = [step.renewal.request for step in steps if step.name != WORKFLOW]
-        for step in steps:
-            if step.name == WORKFLOW and step.renewal.request in in_steps:
-                continue  # The time limits of its steps decide.
-            if now_s < step.deadline_s and step.renewal.is_due(_LATE_PERIODS):
-                _report(suspects[-1] if suspects else step, is_blocking=bool(suspects))
-                step.renewal.renew()
+        in_steps = {step.lease for step in steps if step.name != WORKFLOW}  # The time limits of these steps decide.
+        counting = [each for each in steps if now_s < each.deadline_s and not _has_steps(each, in_steps)]
+        if (late := next((step for step in counting if step.lease.is_due(_LATE_PERIODS)), None)) is None:
+            return
+        _report(suspects[-1] if suspects else late, is_blocking=bool(suspects))
+        due: dict[Keeper, list[WatchedLease]] = {}
+        for lease in dict.fromkeys(step.lease for step in counting if step.lease.is_due(_JOINING_PERIODS)):
+            due.setdefault(lease.keeper, []).append(lease)
+        renewals = [each for keeper, leases in due.items() for each in keeper.blocked_renewals(leases)]
+        for batch in batched(renewals, REQUEST_LEASES, strict=False):
+            self._send(batch)
+
+    def _send(self, renewals: Sequence[BlockedRenewal], ended: threading.Event | None = None) -> None:
+        """Send renewals to the first node that answers, over a connection of their own, unless `ended` is set."""
+        for endpoint in self._calls.endpoints.all():
+            if ended is not None and ended.is_set():
+                return
+            target, credentials = endpoint.target, endpoint.credentials
+            with grpc.secure_channel(target, credentials) if credentials else grpc.insecure_channel(target) as channel:
+                if self._send_to(channel, renewals):
+                    return
+
+    def _send_to(self, channel: grpc.Channel, renewals: Sequence[BlockedRenewal], *, may_repeat: bool = True) -> bool:
+        """Return whether the node has answered."""
+        token = self._calls.token
+        if token is not None and token.is_due():
+            token.read()
+        sent_s = self._calls.runtime.clock()
+        try:
+            answer = lease_pb2_grpc.LeaseServiceStub(channel).RenewLeases(
+                lease_pb2.RenewLeasesRequest(leases=[each.request for each in renewals]),
+                timeout=min(each.timeout_s for each in renewals),
+                metadata=() if token is None else token.metadata,
+            )
+        except grpc.RpcError as error:
+            if token is not None and error.code() is grpc.StatusCode.UNAUTHENTICATED and may_repeat:
+                return token.refused({}) and self._send_to(channel, renewals, may_repeat=False)
+            if error.code() is grpc.StatusCode.PERMISSION_DENIED and len(renewals) > 1:  # It may concern only one.
+                return all(self._send_to(channel, [each]) for each in renewals)
+            return error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+        for renewal, result in zip(renewals, answer.renewals, strict=True):
+            if not result.reason:
+                renewal.confirm(sent_s, result.lost)
+        return True
+
+
+def _has_steps(step: _RunningStep, in_steps: set[WatchedLease]) -> bool:
+    return step.name == WORKFLOW and step.lease in in_steps
 
 
 def _report(step: _RunningStep, *, is_blocking: bool) -> None:
@@ -231,6 +285,6 @@ def _report(step: _RunningStep, *, is_blocking: bool) -> None:
             "Move blocking calls into `await asyncio.to_thread(...)`",
             "by" if is_blocking else "during",
             "a workflow" if step.name == WORKFLOW else f"step {readable_name(step.name)}",
-            step.renewal.request.agent.agent,
+            step.lease.agent,
             code=WarningCode.LOOP_BLOCKED,
         )

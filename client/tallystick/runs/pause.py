@@ -12,15 +12,15 @@ run could acquire it first, and the paused run could not continue.
 Only if a pause runs out does the run take a new epoch, since a write of the pause may still be on its way. For the same
 reason, a pause with a write that got no answer is left to run out.
 
-A run watches for the request for a pause. During the pause both sides poll, since no node sees the end of a step or
-the death of a program.
+A plain run watches for the request for a pause, and a worker learns of it for all its runs at once. During the pause
+both sides poll, since no node sees the end of a step or the death of a program.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, suppress
 from types import TracebackType
 from typing import Final, Self
@@ -219,13 +219,13 @@ class PauseGrants:
         """The request of the pause that may know the current epoch."""
 
     @asynccontextmanager
-    async def granting(self, gate: PauseGate | None = None, *, is_claimed: bool = False) -> AsyncGenerator[PauseGate]:
+    async def granting(self, *, is_claimed: bool = False) -> AsyncGenerator[PauseGate]:
         """Grant pauses within the block. One that has begun before holds back the first step.
 
         Args:
             is_claimed: the run has just got the lease, and no pause was going on then, so the first look can wait.
         """
-        gate = gate or PauseGate()
+        gate = PauseGate()
         if not is_claimed or self._request is not None:
             await self._check(gate)
         polling = asyncio.create_task(self._poll(gate))
@@ -238,21 +238,31 @@ class PauseGrants:
             gate.open()
             await asyncio.wait((polling,))
 
-    async def _poll(self, gate: PauseGate) -> None:
-        can_watch = True
+    async def grant(self, gate: PauseGate, is_asked: Callable[[], bool]) -> None:
+        """Grant the pause that may be asked for. Return once it is over, and `is_asked` knows of no other."""
         while True:
-            await asyncio.sleep(POLL_S if gate.is_open else _WAITING_POLL_S)
             try:
-                if can_watch and gate.is_open:
-                    try:
-                        await self._leases.wait_until_asked()
-                    except Refused:
-                        can_watch = False
                 await self._check(gate)
+                if gate.is_open and not is_asked():
+                    return
             except TallystickError:  # without an answer, a paused run stays paused
                 if self._leases.calls.closed:
                     gate.open()  # so that its next step raises
                     return
+            await asyncio.sleep(_WAITING_POLL_S)
+
+    async def _poll(self, gate: PauseGate) -> None:
+        can_watch = True
+        while not self._leases.calls.closed:
+            if gate.is_open:
+                await asyncio.sleep(POLL_S)
+                try:
+                    if can_watch:
+                        await self._leases.wait_until_asked()
+                except TallystickError as error:
+                    can_watch = not isinstance(error, Refused)
+            await self.grant(gate, lambda: False)
+        gate.open()
 
     async def _check(self, gate: PauseGate) -> None:
         leases = self._leases

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from tallystick.v1 import common_pb2 as tallystick_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19tallystick/v1/lease.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"\xec\x01\n\tLeaseInfo\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12*\n\x06\x63hange\x18\x05 \x01(\x0e\x32\x1a.tallystick.v1.LeaseChange\x12\x18\n\x10\x61\x63quired_unix_ms\x18\x06 \x01(\x04\x12\x17\n\x0f\x63hanged_unix_ms\x18\x07 \x01(\x04\x12)\n\x08revision\x18\x08 \x01(\x0b\x32\x17.tallystick.v1.Revision\"\xb9\x01\n\x0cLeaseDecided\x12*\n\x06\x63hange\x18\x01 \x01(\x0e\x32\x1a.tallystick.v1.LeaseChange\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x14\n\x0ctime_unix_ms\x18\x06 \x01(\x04\x12)\n\x08revision\x18\x07 \x01(\x0b\x32\x17.tallystick.v1.Revision\"\x94\x01\n\x13\x41\x63quireLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x0e\n\x06holder\x18\x02 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x12\n\nseen_epoch\x18\x05 \x01(\x04\x12\x12\n\nrun_prefix\x18\x06 \x01(\t\"\xdb\x01\n\x14\x41\x63quireLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\x12\x10\n\x08replayed\x18\x03 \x01(\x08\x12\x18\n\x10may_defer_begins\x18\x04 \x01(\x08\x12*\n\trun_start\x18\x05 \x01(\x0b\x32\x17.tallystick.v1.RunStart\x12\x13\n\x0b\x65\x66\x66\x65\x63t_seed\x18\x06 \x01(\t\"\xc2\x01\n\x08RunStart\x12%\n\x05steps\x18\x01 \x03(\x0b\x32\x16.tallystick.v1.RunStep\x12\x15\n\rhas_all_steps\x18\x02 \x01(\x08\x12\x16\n\x0eis_pause_asked\x18\x03 \x01(\x08\x12\x15\n\rhas_questions\x18\x04 \x01(\x08\x12\x0b\n\x03seq\x18\x05 \x01(\x04\x12\x1e\n\x16may_have_lasting_steps\x18\n \x01(\x08\x12\x1c\n\x14has_no_lasting_steps\x18\x0b \x01(\x08\"\xa9\x01\n\x07RunStep\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cis_completed\x18\x02 \x01(\x08\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tbegun_seq\x18\x04 \x01(\x04\x12\x15\n\rbegun_unix_ms\x18\x05 \x01(\x04\x12\x11\n\tended_seq\x18\x06 \x01(\x04\x12\x0e\n\x06result\x18\x07 \x01(\x0c\x12\x12\n\x05\x63\x61use\x18\x08 \x01(\tH\x00\x88\x01\x01\x42\x08\n\x06_cause\"J\n\x11RenewLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"l\n\x12RenewLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\"F\n\x12RenewLeasesRequest\x12\x30\n\x06leases\x18\x01 \x03(\x0b\x32 .tallystick.v1.RenewLeaseRequest\"s\n\x13RenewLeasesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12-\n\x08renewals\x18\x02 \x03(\x0b\x32\x1b.tallystick.v1.LeaseRenewal\"\x9d\x01\n\x0cLeaseRenewal\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\x12;\n\x08metadata\x18\x03 \x03(\x0b\x32).tallystick.v1.LeaseRenewal.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\x13ReleaseLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0f\n\x07is_done\x18\x04 \x01(\x08\"\x80\x01\n\x14ReleaseLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\x12\x10\n\x08replayed\x18\x03 \x01(\x08\"k\n\x14\x44\x65scribeLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\"o\n\x15\x44\x65scribeLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\"\x9a\x01\n\x11ListLeasesRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12&\n\x05\x61\x66ter\x18\x04 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05limit\x18\x05 \x01(\r\"{\n\x12ListLeasesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12(\n\x06leases\x18\x02 \x03(\x0b\x32\x18.tallystick.v1.LeaseInfo\x12\x0c\n\x04more\x18\x03 \x01(\x08*{\n\x0bLeaseChange\x12\x1c\n\x18LEASE_CHANGE_UNSPECIFIED\x10\x00\x12\x19\n\x15LEASE_CHANGE_ACQUIRED\x10\x01\x12\x19\n\x15LEASE_CHANGE_RELEASED\x10\x02\x12\x18\n\x14LEASE_CHANGE_EXPIRED\x10\x03\x32\x98\x04\n\x0cLeaseService\x12W\n\x0c\x41\x63quireLease\x12\".tallystick.v1.AcquireLeaseRequest\x1a#.tallystick.v1.AcquireLeaseResponse\x12Q\n\nRenewLease\x12 .tallystick.v1.RenewLeaseRequest\x1a!.tallystick.v1.RenewLeaseResponse\x12T\n\x0bRenewLeases\x12!.tallystick.v1.RenewLeasesRequest\x1a\".tallystick.v1.RenewLeasesResponse\x12W\n\x0cReleaseLease\x12\".tallystick.v1.ReleaseLeaseRequest\x1a#.tallystick.v1.ReleaseLeaseResponse\x12Z\n\rDescribeLease\x12#.tallystick.v1.DescribeLeaseRequest\x1a$.tallystick.v1.DescribeLeaseResponse\x12Q\n\nListLeases\x12 .tallystick.v1.ListLeasesRequest\x1a!.tallystick.v1.ListLeasesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19tallystick/v1/lease.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\"\xec\x01\n\tLeaseInfo\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12*\n\x06\x63hange\x18\x05 \x01(\x0e\x32\x1a.tallystick.v1.LeaseChange\x12\x18\n\x10\x61\x63quired_unix_ms\x18\x06 \x01(\x04\x12\x17\n\x0f\x63hanged_unix_ms\x18\x07 \x01(\x04\x12)\n\x08revision\x18\x08 \x01(\x0b\x32\x17.tallystick.v1.Revision\"\xb9\x01\n\x0cLeaseDecided\x12*\n\x06\x63hange\x18\x01 \x01(\x0e\x32\x1a.tallystick.v1.LeaseChange\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x14\n\x0ctime_unix_ms\x18\x06 \x01(\x04\x12)\n\x08revision\x18\x07 \x01(\x0b\x32\x17.tallystick.v1.Revision\"\x94\x01\n\x13\x41\x63quireLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\x0e\n\x06holder\x18\x02 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x12\n\nseen_epoch\x18\x05 \x01(\x04\x12\x12\n\nrun_prefix\x18\x06 \x01(\t\"\xdb\x01\n\x14\x41\x63quireLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\x12\x10\n\x08replayed\x18\x03 \x01(\x08\x12\x18\n\x10may_defer_begins\x18\x04 \x01(\x08\x12*\n\trun_start\x18\x05 \x01(\x0b\x32\x17.tallystick.v1.RunStart\x12\x13\n\x0b\x65\x66\x66\x65\x63t_seed\x18\x06 \x01(\t\"\xc2\x01\n\x08RunStart\x12%\n\x05steps\x18\x01 \x03(\x0b\x32\x16.tallystick.v1.RunStep\x12\x15\n\rhas_all_steps\x18\x02 \x01(\x08\x12\x16\n\x0eis_pause_asked\x18\x03 \x01(\x08\x12\x15\n\rhas_questions\x18\x04 \x01(\x08\x12\x0b\n\x03seq\x18\x05 \x01(\x04\x12\x1e\n\x16may_have_lasting_steps\x18\n \x01(\x08\x12\x1c\n\x14has_no_lasting_steps\x18\x0b \x01(\x08\"\xa9\x01\n\x07RunStep\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cis_completed\x18\x02 \x01(\x08\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tbegun_seq\x18\x04 \x01(\x04\x12\x15\n\rbegun_unix_ms\x18\x05 \x01(\x04\x12\x11\n\tended_seq\x18\x06 \x01(\x04\x12\x0e\n\x06result\x18\x07 \x01(\x0c\x12\x12\n\x05\x63\x61use\x18\x08 \x01(\tH\x00\x88\x01\x01\x42\x08\n\x06_cause\"t\n\x11RenewLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12(\n\x04runs\x18\x03 \x01(\x0b\x32\x1a.tallystick.v1.ClaimedRuns\"`\n\x0b\x43laimedRuns\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\r\n\x05\x61gent\x18\x03 \x01(\t\x12\x0f\n\x07numbers\x18\x04 \x03(\x04\x12\x0e\n\x06\x65pochs\x18\x05 \x03(\x04\"z\n\x12RenewLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\x12\x0c\n\x04lost\x18\x03 \x03(\x04\"F\n\x12RenewLeasesRequest\x12\x30\n\x06leases\x18\x01 \x03(\x0b\x32 .tallystick.v1.RenewLeaseRequest\"s\n\x13RenewLeasesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12-\n\x08renewals\x18\x02 \x03(\x0b\x32\x1b.tallystick.v1.LeaseRenewal\"\xab\x01\n\x0cLeaseRenewal\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\x12;\n\x08metadata\x18\x03 \x03(\x0b\x32).tallystick.v1.LeaseRenewal.MetadataEntry\x12\x0c\n\x04lost\x18\x04 \x03(\x04\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\x13ReleaseLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0f\n\x07is_done\x18\x04 \x01(\x08\"\x80\x01\n\x14ReleaseLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\x12\x10\n\x08replayed\x18\x03 \x01(\x08\"k\n\x14\x44\x65scribeLeaseRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\"o\n\x15\x44\x65scribeLeaseResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\'\n\x05lease\x18\x02 \x01(\x0b\x32\x18.tallystick.v1.LeaseInfo\"\x9a\x01\n\x11ListLeasesRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12&\n\x05\x61\x66ter\x18\x04 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12\r\n\x05limit\x18\x05 \x01(\r\"{\n\x12ListLeasesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12(\n\x06leases\x18\x02 \x03(\x0b\x32\x18.tallystick.v1.LeaseInfo\x12\x0c\n\x04more\x18\x03 \x01(\x08*{\n\x0bLeaseChange\x12\x1c\n\x18LEASE_CHANGE_UNSPECIFIED\x10\x00\x12\x19\n\x15LEASE_CHANGE_ACQUIRED\x10\x01\x12\x19\n\x15LEASE_CHANGE_RELEASED\x10\x02\x12\x18\n\x14LEASE_CHANGE_EXPIRED\x10\x03\x32\x98\x04\n\x0cLeaseService\x12W\n\x0c\x41\x63quireLease\x12\".tallystick.v1.AcquireLeaseRequest\x1a#.tallystick.v1.AcquireLeaseResponse\x12Q\n\nRenewLease\x12 .tallystick.v1.RenewLeaseRequest\x1a!.tallystick.v1.RenewLeaseResponse\x12T\n\x0bRenewLeases\x12!.tallystick.v1.RenewLeasesRequest\x1a\".tallystick.v1.RenewLeasesResponse\x12W\n\x0cReleaseLease\x12\".tallystick.v1.ReleaseLeaseRequest\x1a#.tallystick.v1.ReleaseLeaseResponse\x12Z\n\rDescribeLease\x12#.tallystick.v1.DescribeLeaseRequest\x1a$.tallystick.v1.DescribeLeaseResponse\x12Q\n\nListLeases\x12 .tallystick.v1.ListLeasesRequest\x1a!.tallystick.v1.ListLeasesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,8 +34,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_LEASERENEWAL_METADATAENTRY']._loaded_options = None
   _globals['_LEASERENEWAL_METADATAENTRY']._serialized_options = b'8\001'
-  _globals['_LEASECHANGE']._serialized_start=2521
-  _globals['_LEASECHANGE']._serialized_end=2644
+  _globals['_LEASECHANGE']._serialized_start=2689
+  _globals['_LEASECHANGE']._serialized_end=2812
   _globals['_LEASEINFO']._serialized_start=73
   _globals['_LEASEINFO']._serialized_end=309
   _globals['_LEASEDECIDED']._serialized_start=312
@@ -49,29 +49,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RUNSTEP']._serialized_start=1070
   _globals['_RUNSTEP']._serialized_end=1239
   _globals['_RENEWLEASEREQUEST']._serialized_start=1241
-  _globals['_RENEWLEASEREQUEST']._serialized_end=1315
-  _globals['_RENEWLEASERESPONSE']._serialized_start=1317
-  _globals['_RENEWLEASERESPONSE']._serialized_end=1425
-  _globals['_RENEWLEASESREQUEST']._serialized_start=1427
-  _globals['_RENEWLEASESREQUEST']._serialized_end=1497
-  _globals['_RENEWLEASESRESPONSE']._serialized_start=1499
-  _globals['_RENEWLEASESRESPONSE']._serialized_end=1614
-  _globals['_LEASERENEWAL']._serialized_start=1617
-  _globals['_LEASERENEWAL']._serialized_end=1774
-  _globals['_LEASERENEWAL_METADATAENTRY']._serialized_start=1727
-  _globals['_LEASERENEWAL_METADATAENTRY']._serialized_end=1774
-  _globals['_RELEASELEASEREQUEST']._serialized_start=1776
-  _globals['_RELEASELEASEREQUEST']._serialized_end=1884
-  _globals['_RELEASELEASERESPONSE']._serialized_start=1887
-  _globals['_RELEASELEASERESPONSE']._serialized_end=2015
-  _globals['_DESCRIBELEASEREQUEST']._serialized_start=2017
-  _globals['_DESCRIBELEASEREQUEST']._serialized_end=2124
-  _globals['_DESCRIBELEASERESPONSE']._serialized_start=2126
-  _globals['_DESCRIBELEASERESPONSE']._serialized_end=2237
-  _globals['_LISTLEASESREQUEST']._serialized_start=2240
-  _globals['_LISTLEASESREQUEST']._serialized_end=2394
-  _globals['_LISTLEASESRESPONSE']._serialized_start=2396
-  _globals['_LISTLEASESRESPONSE']._serialized_end=2519
-  _globals['_LEASESERVICE']._serialized_start=2647
-  _globals['_LEASESERVICE']._serialized_end=3183
+  _globals['_RENEWLEASEREQUEST']._serialized_end=1357
+  _globals['_CLAIMEDRUNS']._serialized_start=1359
+  _globals['_CLAIMEDRUNS']._serialized_end=1455
+  _globals['_RENEWLEASERESPONSE']._serialized_start=1457
+  _globals['_RENEWLEASERESPONSE']._serialized_end=1579
+  _globals['_RENEWLEASESREQUEST']._serialized_start=1581
+  _globals['_RENEWLEASESREQUEST']._serialized_end=1651
+  _globals['_RENEWLEASESRESPONSE']._serialized_start=1653
+  _globals['_RENEWLEASESRESPONSE']._serialized_end=1768
+  _globals['_LEASERENEWAL']._serialized_start=1771
+  _globals['_LEASERENEWAL']._serialized_end=1942
+  _globals['_LEASERENEWAL_METADATAENTRY']._serialized_start=1895
+  _globals['_LEASERENEWAL_METADATAENTRY']._serialized_end=1942
+  _globals['_RELEASELEASEREQUEST']._serialized_start=1944
+  _globals['_RELEASELEASEREQUEST']._serialized_end=2052
+  _globals['_RELEASELEASERESPONSE']._serialized_start=2055
+  _globals['_RELEASELEASERESPONSE']._serialized_end=2183
+  _globals['_DESCRIBELEASEREQUEST']._serialized_start=2185
+  _globals['_DESCRIBELEASEREQUEST']._serialized_end=2292
+  _globals['_DESCRIBELEASERESPONSE']._serialized_start=2294
+  _globals['_DESCRIBELEASERESPONSE']._serialized_end=2405
+  _globals['_LISTLEASESREQUEST']._serialized_start=2408
+  _globals['_LISTLEASESREQUEST']._serialized_end=2562
+  _globals['_LISTLEASESRESPONSE']._serialized_start=2564
+  _globals['_LISTLEASESRESPONSE']._serialized_end=2687
+  _globals['_LEASESERVICE']._serialized_start=2815
+  _globals['_LEASESERVICE']._serialized_end=3351
 # @@protoc_insertion_point(module_scope)

@@ -1490,8 +1490,12 @@ class WatchWorkResponse(_message.Message):
     CANCELLED_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
     IS_PAUSED_FIELD_NUMBER: _builtins.int
+    ASKED_TO_PAUSE_FIELD_NUMBER: _builtins.int
+    TELLS_PAUSES_FIELD_NUMBER: _builtins.int
     has_work: _builtins.bool
     is_paused: _builtins.bool
+    tells_pauses: _builtins.bool
+    """nodes of 0.4.0 don't"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1502,6 +1506,10 @@ class WatchWorkResponse(_message.Message):
     def holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """all workers that execute runs of the namespace"""
 
+    @_builtins.property
+    def asked_to_pause(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the numbers of this worker's runs for whose agents a pause is asked for"""
+
     def __init__(
         self,
         *,
@@ -1510,10 +1518,12 @@ class WatchWorkResponse(_message.Message):
         cancelled: _abc.Iterable[_builtins.int] | None = ...,
         holders: _abc.Iterable[_builtins.str] | None = ...,
         is_paused: _builtins.bool = ...,
+        asked_to_pause: _abc.Iterable[_builtins.int] | None = ...,
+        tells_pauses: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "has_work", b"has_work", "header", b"header", "holders", b"holders", "is_paused", b"is_paused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_to_pause", b"asked_to_pause", "cancelled", b"cancelled", "has_work", b"has_work", "header", b"header", "holders", b"holders", "is_paused", b"is_paused", "tells_pauses", b"tells_pauses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1574,6 +1584,9 @@ class ClaimRunsResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     RUNS_FIELD_NUMBER: _builtins.int
+    RENEWS_TOGETHER_FIELD_NUMBER: _builtins.int
+    renews_together: _builtins.bool
+    """all nodes accept `runs` in RenewLeaseRequest"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1583,10 +1596,11 @@ class ClaimRunsResponse(_message.Message):
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         runs: _abc.Iterable[Global___RunInfo] | None = ...,
+        renews_together: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "runs", b"runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "renews_together", b"renews_together", "runs", b"runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,7 +17,7 @@ from tallystick._model.divergence import Divergence
 from tallystick._model.json import decode
 from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Denied, Invalid, NotFound, Reason
-from tallystick.leases.lease import ClaimedLease
+from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.divergence import Difference
 from tallystick.runs.identity import CHILD, LIMIT, ONCE

@@ -26,8 +26,9 @@ from tallystick._shared.calls import ClientCalls
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, StaleOwner, TallystickError
-from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClaimedLease
+from tallystick.leases.lease import RELEASE_TIMEOUT_S
 from tallystick.leases.watchdog import WORKFLOW
+from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking, WaitForAnswer
 from tallystick.runs.call import Call

@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
-from tallystick.leases.lease import ClaimedLease
+from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.current import FRAMEWORK_LOOPS
 from tallystick.runs.limits.limit_block import AROUND

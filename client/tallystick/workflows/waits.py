@@ -17,7 +17,7 @@ from tallystick._model.json import JSON
 from tallystick._model.question_names import asked_key
 from tallystick._warnings import WarningCode
 from tallystick.errors import NotFound
-from tallystick.leases.lease import ClaimedLease
+from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.runs.call import Call
 from tallystick.runs.identity import NOTE, RECEIVE, SLEEP, call_name
 from tallystick.runs.limits.limit_block import AROUND

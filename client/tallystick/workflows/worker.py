@@ -19,7 +19,8 @@ from tallystick._rpc.retry import wait_s
 from tallystick._util.long_lived import LongLivedTasks
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, Refused, TallystickError
-from tallystick.leases.lease import ClaimedLease
+from tallystick.leases.worker_lease import ClaimedLease, WorkerLease
+from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.runs.lease import holder_name
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pause import PauseGrants, PauseLeases
@@ -101,8 +102,11 @@ class Worker:
             holder=holder,
             has_journal=True,
         )
+        self._lease = WorkerLease(self._calls.leases, self._work, store.actor, ttl_s)
         self._executions: dict[asyncio.Task[None], Execution] = {}
-        self._cancelled: frozenset[int] = frozenset()
+        self._cancelled = self._asked_to_pause = frozenset[int]()
+        self._pauses: dict[Execution, asyncio.Task[None]] = {}
+        self._fences: dict[Execution, WriteEpoch] = {}
         self._other_holders: Sequence[str] = ()
         self._execution_class = Execution
         self._in_contact_s = -math.inf
@@ -197,6 +201,7 @@ class Worker:
         try:
             async with LongLivedTasks() as tasks:
                 tasks.start("watch for runs", lambda: self._stop_on_error(self._watch()), restarts=True)
+                tasks.start("renew the leases of runs", self._lease.run, restarts=True)
                 tasks.start("write the output of runs", writer.run, restarts=True)
                 tasks.start("release the runs of dead workers", self._release_dead, restarts=True)
                 try:
@@ -245,12 +250,21 @@ class Worker:
                 was_paused = new.is_paused
                 self._in_contact_s = self._calls.runtime.clock() - new.header.age_ms / 1000
                 self._has_work = self._is_work_announced = new.has_work
-                self._cancelled = frozenset(new.cancelled)
+                self._cancelled, self._asked_to_pause = frozenset(new.cancelled), frozenset(new.asked_to_pause)
                 self._other_holders = [each for each in new.holders if each != self.holder]
                 self._news.set()
                 for execution in self._executions.values():
                     if execution.number in self._cancelled:
                         execution.cancel()
+                    if execution.number in self._asked_to_pause or not new.tells_pauses:
+                        self._grant_pause(execution)
+
+    def _grant_pause(self, execution: Execution) -> None:
+        fence, pause = self._fences[execution], self._pauses.get(execution)
+        if fence.is_held and (pause is None or pause.done()):
+            leases = PauseLeases(self._calls, self._store.ref(execution.agent[1]), self._store.actor)
+            grant = PauseGrants(leases, fence).grant(execution.gate, lambda: execution.number in self._asked_to_pause)
+            self._pauses[execution] = asyncio.create_task(grant)
 
     async def _claim_until_stopped(self, writer: OutputWriter) -> None:
         failures = 0
@@ -285,10 +299,10 @@ class Worker:
             request.is_repeated, was_sent = was_sent, True  # So an earlier attempt that arrives later claims nothing.
             return stub.ClaimRuns
 
-        claimed = (await self._store.write(attempt, request)).runs
-        self._unanswered = None
-        self._has_work |= is_repeated or len(claimed) == limit
-        for run in claimed:
+        answer = await self._store.write(attempt, request)
+        self._unanswered, self._lease.is_one_command = None, answer.renews_together
+        self._has_work |= is_repeated or len(answer.runs) == limit
+        for run in answer.runs:
             self._begin(run, sent_s, writer)
 
     def _claim_request(self, limit: int) -> workflow_pb2.ClaimRunsRequest:
@@ -303,9 +317,8 @@ class Worker:
         )
 
     def _begin(self, run: workflow_pb2.RunInfo, sent_s: float, writer: OutputWriter) -> None:
-        calls, store, ref = self._calls, self._store, self._store.ref(run.agent)
-        log = self._open_log(store, run.agent)
-        lease = ClaimedLease(calls.leases, ref, log.fence, store.actor, self.holder, self._ttl_s, run.epoch, sent_s)
+        log = self._open_log(self._store, run.agent)
+        lease = ClaimedLease(self._lease, run, log.fence, sent_s)
         execution = self._execution_class(
             run,
             self._workflows[run.workflow],
@@ -317,16 +330,17 @@ class Worker:
         )
         if run.number in self._cancelled:  # That news was faster than the claim's answer.
             execution.cancel()
-        task = asyncio.create_task(
-            self._execute(execution, lease, PauseGrants(PauseLeases(calls, ref, store.actor), log.fence))
-        )
+        self._fences[execution], log.fence.gate = log.fence, execution.gate
+        if not run.is_free_of_pause or run.number in self._asked_to_pause:
+            execution.gate.close()
+            self._grant_pause(execution)
+        task = asyncio.create_task(self._execute(execution, lease))
         self._executions[task] = execution
         task.add_done_callback(self._on_executed)
 
-    async def _execute(self, execution: Execution, lease: ClaimedLease, pauses: PauseGrants) -> None:
+    async def _execute(self, execution: Execution, lease: ClaimedLease) -> None:
         try:
-            async with pauses.granting(execution.gate, is_claimed=execution.is_free_of_pause):
-                await execution.execute()
+            await execution.execute()
         except TallystickError as error:
             warn(
                 logger,
@@ -340,8 +354,15 @@ class Worker:
             lease.lose()
         await execution.give_back()
 
+    def _end_pauses(self, execution: Execution) -> None:
+        self._fences.pop(execution).gate = None
+        if (pause := self._pauses.pop(execution, None)) is not None:
+            pause.cancel()
+        execution.gate.open()
+
     def _on_executed(self, task: asyncio.Task[None]) -> None:
         execution = self._executions.pop(task)
+        self._end_pauses(execution)
         if execution.suspension.is_handed_back and not execution.suspension.is_ending:
             self._outdated_until_s = self._calls.runtime.clock() + _OUTDATED_S
         if test := UNDER_TEST.get():

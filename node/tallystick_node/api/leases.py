@@ -19,6 +19,7 @@ from tallystick_node.core.leases import AcquireLease, LeaseResult, ReleaseLease,
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.steps import StepRecord, StepStatus
 from tallystick_node.core.types import Target
+from tallystick_node.core.workflows.renewals import RenewRuns, RunsRenewed
 from tallystick_node.encoding.steps import result_of
 from tallystick_node.services import visible
 from tallystick_node.services.visible import visible_page
@@ -69,10 +70,9 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
 
     @calls.unary
     async def RenewLease(self, request: lease_pb2.RenewLeaseRequest, context: Context) -> lease_pb2.RenewLeaseResponse:
-        timeout_s = calls.timeout_s(context)
-        command = RenewLease(self._log.unix_ms(), messages.target(request.agent), request.epoch)
-        done = await self._log.submit(command, timeout_s, LeaseResult)
-        return lease_pb2.RenewLeaseResponse(header=self._headers.make(), lease=messages.lease(done.record))
+        done = await self._log.submit(_renewing(request, self._log.unix_ms()), calls.timeout_s(context), object)
+        lease = messages.lease(done.record) if isinstance(done, LeaseResult) else None
+        return lease_pb2.RenewLeaseResponse(header=self._headers.make(), lease=lease, lost=_renewal(done).lost)
 
     @calls.unary
     async def RenewLeases(
@@ -85,8 +85,8 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
                 metadata={"field": "leases", "limit": str(limits.LEASES_RENEWED)},
             )
         timeout_s, now_ms = calls.timeout_s(context), self._log.unix_ms()
-        commands = [(RenewLease(now_ms, messages.target(each.agent), each.epoch), "") for each in request.leases]
-        outcomes = await self._log.submit_all(commands, timeout_s, LeaseResult)
+        commands = [(_renewing(each, now_ms), "") for each in request.leases]
+        outcomes = await self._log.submit_all(commands, timeout_s, object)
         return lease_pb2.RenewLeasesResponse(header=self._headers.make(), renewals=map(_renewal, outcomes))
 
     @calls.unary
@@ -140,7 +140,14 @@ def _run_step(record: StepRecord, end: MutationEvent | None, cause: str | None) 
     )
 
 
-def _renewal(outcome: LeaseResult | Refused) -> lease_pb2.LeaseRenewal:
+def _renewing(request: lease_pb2.RenewLeaseRequest, now: int) -> RenewLease | RenewRuns:
+    if not request.HasField("runs"):
+        return RenewLease(now, messages.target(request.agent), request.epoch)
+    runs = request.runs
+    return RenewRuns(now, runs.namespace, runs.prefix, runs.agent, tuple(runs.numbers), tuple(runs.epochs))
+
+
+def _renewal(outcome: object) -> lease_pb2.LeaseRenewal:
     if isinstance(outcome, Refused):
         return lease_pb2.LeaseRenewal(reason=outcome.reason, message=outcome.message, metadata=outcome.metadata)
-    return lease_pb2.LeaseRenewal()
+    return lease_pb2.LeaseRenewal(lost=outcome.lost if isinstance(outcome, RunsRenewed) else ())

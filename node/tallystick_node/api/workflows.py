@@ -22,7 +22,7 @@ from tallystick_node.api.fleet import FleetMethods
 from tallystick_node.api.headers import Headers
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.core import checks, limits
-from tallystick_node.core.types import Target
+from tallystick_node.core.types import MAIN, Target
 from tallystick_node.core.workflows import budgets, inbox, lineage, output, records, runs, schedules
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
 from tallystick_node.core.workflows.runs import RunsResult
@@ -308,8 +308,12 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         holder = request.work.holder
         sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
         clock, sent_s = asyncio.get_running_loop().time, 0.0
+        pause_changes, asked = -1, list[int]()
         while True:
             work, now = _work(request.work, self._log.version), self._log.unix_ms()
+            if pause_changes != self._changes.pause_changes:  # A later claim says itself whether a pause is asked for.
+                pause_changes = self._changes.pause_changes
+                asked = self._read(partial(self._asked_to_pause, work, holder))
             until_unix_ms = now if self._log.knows_time else 0
             first = (
                 None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, until_unix_ms, now))
@@ -322,8 +326,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 if request.wants_holders
                 else (),
                 is_paused=self._rows.is_paused,
+                asked_to_pause=asked,
+                tells_pauses=True,
             )
-            state = (news.SerializeToString(), first if has_work else None)
+            state = (news.SerializeToString(), first if has_work else None, asked and pause_changes)
             if state != sent or clock() - sent_s >= PROGRESS_S / 2 or (has_work and now >= repeat_unix_ms):
                 repeat_s = _REPEAT_WORK_S if state != sent else min(2 * repeat_s, 3600)
                 sent, repeat_unix_ms = state, now + round(repeat_s * 1000)
@@ -337,6 +343,12 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 await self._changes.wait(work, due_in_s)
                 if has_work:  # The worker knows of work, so many changes can share one look.
                     await asyncio.sleep(_BETWEEN_NEWS_S)
+
+    def _asked_to_pause(self, work: Work, holder: str) -> list[int]:
+        return [run.number for run in self._rows.running_of(holder) if work.covers(run) and self._has_pause(run)]
+
+    def _has_pause(self, run: RunRecord) -> bool:
+        return self._is_held(Target(run.namespace, pause_request(run.agent, MAIN)))
 
     @calls.unary
     async def ClaimRuns(self, request: pb.ClaimRunsRequest, context: Context) -> pb.ClaimRunsResponse:
@@ -381,7 +393,11 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         # does, since its receipt stops the earlier attempts.
         found = request.is_repeated or ready or self._read(lambda: self._rows.claimed(work, holder, request.claim))
         claimed = (await self._log.submit(command, timeout_s, RunsResult)).runs if found and request.limit else ()
-        return pb.ClaimRunsResponse(header=self._headers.make(), runs=self._claimed_infos(claimed))
+        return pb.ClaimRunsResponse(
+            header=self._headers.make(),
+            runs=self._claimed_infos(claimed),
+            renews_together=self._log.version >= Since.WORKER_LEASES,
+        )
 
     @calls.unary
     async def AddOutput(self, request: pb.AddOutputRequest, context: Context) -> pb.AddOutputResponse:
@@ -631,8 +647,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         infos, left_bytes = [], _REPLY_BYTES
         for run in claimed:
             infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
-            asked = Target(run.namespace, pause_request(run.agent, run.target.branch))
-            infos[-1].is_free_of_pause = not self._read(partial(self._is_held, asked))
+            infos[-1].is_free_of_pause = not self._read(partial(self._has_pause, run))
             infos[-1].budgeted.extend(self._read(partial(budgets.figures, self._rows, run)))
             if run.claims > 1:
                 infos[-1].has_no_lasting_steps = not self._read(partial(self._reads.steps.has_lasting, run.target))

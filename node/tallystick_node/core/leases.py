@@ -197,7 +197,7 @@ def acquire_lease(tables: Tables, command: AcquireLease) -> Applied:
     if lease is not None and lease.is_held:
         if lease.holder != command.holder:
             raise _held(tables, lease)
-        return _renewed(tables, lease, replayed=True)
+        return Applied(LeaseResult(lease.position, renewed(tables, lease), replayed=True))
     if lease is not None and lease.change is LeaseChange.DONE and 0 < command.seen_epoch <= lease.epoch:
         raise Conflict(
             f"{lease.holder!r} was done with agent {lease.target.agent!r} under the lease with epoch {lease.epoch}",
@@ -228,7 +228,7 @@ def renew_lease(tables: Tables, command: RenewLease) -> Applied:
     lease = tables.leases.lease(command.target)
     if lease is None or not lease.is_held or lease.epoch != command.epoch:
         raise _stale(command.target, lease, command.epoch)
-    return _renewed(tables, lease)
+    return Applied(LeaseResult(lease.position, renewed(tables, lease)))
 
 
 def release_lease(tables: Tables, command: ReleaseLease) -> Applied:
@@ -280,10 +280,11 @@ def end_lease_of_branch(tables: Tables, command: DeleteBranch) -> tuple[LeaseEve
     return (_change(tables, lease, LeaseChange.RELEASED, command.time_unix_ms, command.actor)[1],)
 
 
-def _renewed(tables: Tables, lease: LeaseRecord, *, replayed: bool = False) -> Applied:
+def renewed(tables: Tables, lease: LeaseRecord) -> LeaseRecord:
+    """Store a renewal of a lease that is held, and return the lease."""
     lease = replace(lease, mark=lease.mark + 1)
     tables.leases.save(lease)
-    return Applied(LeaseResult(lease.position, lease, replayed))
+    return lease
 
 
 def _changed(lease: LeaseRecord, event: LeaseEvent) -> Applied:

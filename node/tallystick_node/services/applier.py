@@ -16,6 +16,7 @@ from tallystick_node.consensus.limits import APPLY_BATCH_BYTES, APPLY_BATCH_ENTR
 from tallystick_node.core.leases import LeaseRecord, LeaseResult
 from tallystick_node.core.state_machine import Command, Event, Outcome
 from tallystick_node.core.types import Applied, LogRecord
+from tallystick_node.core.workflows.renewals import RunsRenewed
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.feed.feed import Feed
@@ -168,6 +169,8 @@ class EntryApplier:
         for outcome in [result.outcome for results in applied for result in results]:
             if isinstance(outcome, LeaseResult):
                 records.append(outcome.record)
+            elif isinstance(outcome, RunsRenewed):
+                records += outcome.records
             elif isinstance(outcome, RunsResult):  # Claiming a run acquires a lease, and ending it releases that.
                 records += filter(None, [self._database.reads.leases.lease(run.target) for run in outcome.runs])
         if records:

@@ -54,16 +54,18 @@ class WorkflowChanges:
         self._contact_check: asyncio.TimerHandle | None = None
         self.is_cut_off: Callable[[], bool] = lambda: False
         """Returns whether clients had better follow another node, since this one has no leader."""
+        self.pause_changes = 0
+        """Rises whenever a pause may have begun or ended."""
         self.tables_exist: Final = asyncio.Event()
         self.has_pending: Final = asyncio.Event()
         self.on_events(())
 
     def on_events(self, events: Sequence[Event]) -> None:
-        if self._waiting:  # Runs that are no workflows have pauses too, so the tables need not exist.
-            leases = [event.target for event in events if type(event) is LeaseEvent]
-            self._wake(
-                [each[:2] for each in leases if each.agent.startswith(PAUSES)] if events else list(self._waiting)
-            )
+        # Runs that are no workflows have pauses too, so the tables need not exist.
+        pauses = [each.target[:2] for each in events if type(each) is LeaseEvent and each.target[1].startswith(PAUSES)]
+        if pauses or not events:
+            self.pause_changes += 1
+            self._wake([*pauses, *((namespace, PAUSES) for namespace, _ in pauses)] if events else list(self._waiting))
         if not self._tables.exist or (events and not any(type(event) is WorkflowEvent for event in events)):
             return
         self.tables_exist.set()
@@ -177,9 +179,10 @@ class WorkflowChanges:
 
 
 def _subjects_of(work: Work) -> list[Subject]:
+    pauses = work.namespace, PAUSES
     if work.agent or not work.workflows:
-        return [(work.namespace, work.agent)]
-    return [(work.namespace, work.prefix, workflow) for workflow in dict.fromkeys(work.workflows)]
+        return [pauses, (work.namespace, work.agent)]
+    return [pauses, *[(work.namespace, work.prefix, workflow) for workflow in dict.fromkeys(work.workflows)]]
 
 
 def _resolve(future: asyncio.Future[None]) -> None:

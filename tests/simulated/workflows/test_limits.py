@@ -20,7 +20,6 @@ from tallystick.workflows import control
 from tallystick_node.core import limits
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tests.simulated.harness.removal import verify_all
-from tests.simulated.runs.test_leases import freeze
 from tests.simulated.workflows.harness import (
     happened,
     has_happened,
@@ -156,13 +155,20 @@ async def test_a_frozen_worker_exceeds_the_limit_and_frees_no_other_permit_when_
     async with cluster.connect() as other, other.worker(stepping, ttl_s=3, concurrency=1) as worker:
         run = await client.agent("frozen").start(stepping, 1, 15)
         await has_happened("frozen")
-        ((task, execution),) = worker._executions.items()
-        execution._lease._keeping.remove_done_callback(execution._lease._on_renewal_ended)
-        await freeze(execution._lease)
+        (task,) = worker._executions
+        awake, renew = asyncio.Event(), worker._lease._renew
+
+        async def frozen(group):
+            await awake.wait()
+            return await renew(group)
+
+        worker._lease._renew = frozen
         async with client.worker(holding):
             await client.agent("next").start(holding)
             await has_happened("next")
             assert (task.done(), await permits(client)) == (False, [("next", True)])  # Its step is still open.
+            await asyncio.wait([task])
+            awake.set()
             await has_status(run, "waiting")
             assert await permits(client) == [("next", True), ("frozen", False)]
             await client.agent("next").send("leave")

@@ -106,7 +106,7 @@ async def test_a_run_learns_of_a_pause_without_asking(cluster, client, called):
     async with client.worker(busy):
         run = await client.agent("a").start(busy)
         await has_happened(1)
-        assert (called["DescribeLease"], called["WatchPause"]) == (0, 1)
+        assert (called["DescribeLease"], called["WatchPause"]) == (0, 0)
         async with client.agent("a").pause():
             assert await run.status() == "running"
         await run.result()

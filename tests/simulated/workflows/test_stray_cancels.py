@@ -22,7 +22,7 @@ async def speak_despite_cancels(agent):
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("name", ["watch for runs", "write the output of runs"])
+@pytest.mark.parametrize("name", ["watch for runs", "renew the leases of runs", "write the output of runs"])
 @simulated()
 async def test_the_task_is_restarted(cluster, client, name, caplog):
     async with client.worker(speak_despite_cancels):

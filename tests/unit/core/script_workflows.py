@@ -4,6 +4,7 @@
 [force=1]`; `retry AGENT ID`; `send AGENT KEY`; `schedule AGENT DUE`; `fire AGENT DUE NEXT`; `remove BEFORE`. For the
 run that has an agent's turn: `suspend AGENT [until=MS] [message=1] [run=NUMBER] [contexts=NAME,...]`;
 `end AGENT STATUS`; `expire AGENT`. `wake CONTEXT [ns=NAMESPACE]` wakes the runs that wait for a value in a context.
+`renew PREFIX NUMBER:EPOCH ...` renews runs for a worker with that prefix, and shows which are lost.
 Each command takes `now=MS`, and is followed by all runs as they are after it.
 """
 
@@ -11,13 +12,13 @@ from __future__ import annotations
 
 from tallystick_node.core.leases import ExpireLease
 from tallystick_node.core.types import Refusal
-from tallystick_node.core.workflows import conditions, inbox, runs, schedules
+from tallystick_node.core.workflows import conditions, inbox, renewals, runs, schedules
 from tallystick_node.core.workflows.records import RunStatus
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.run_listings import RunFilter
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
 
-VERBS = {"start", "claim", "cancel", "retry", "send", "schedule", "fire", "remove", "suspend", "end", "expire", "wake"}
+VERBS = set("start claim renew cancel retry send schedule fire remove suspend end expire wake".split())  # noqa: SIM905
 
 
 def run_line(database, verb, words, options):
@@ -25,6 +26,8 @@ def run_line(database, verb, words, options):
     ((outcome, _),) = apply_each(database, *decode_commands(encode_command(command_of(rows, verb, words, options))))
     if isinstance(outcome, Refusal):
         return f"{outcome.reason}: {outcome.message}"
+    if isinstance(outcome, renewals.RunsRenewed):
+        return f"renewed {[(each.target.agent, each.mark) for each in outcome.records]}, lost {list(outcome.lost)}"
     listed, _ = rows.listed(RunFilter("demo"), 0, 100)
     return "; ".join(map(describe, reversed(listed))) or "no runs"
 
@@ -45,6 +48,9 @@ def command_of(rows, verb, words, options):
             now, of, rest[0], "w", b"[]", time(options.get("delay")), number("limit"), busy, number("parent")
         ),
         "claim": lambda: runs.ClaimRuns(now, "demo", ("w",), (1,), "", "", "worker", words[0], 1000, 10),
+        "renew": lambda: renewals.RenewRuns(
+            now, "demo", words[0], "", *zip(*[map(int, each.split(":")) for each in rest], strict=True)
+        ),
         "cancel": lambda: runs.CancelRun(now, of, rest[0], "force" in options),
         "retry": lambda: runs.RetryRun(now, of, rest[0], 0),
         "send": lambda: inbox.SendMessage(now, of, rest[0], b"1"),

@@ -131,8 +131,12 @@ def _erase(request: Any) -> Sequence[Need]:
     return (*_agent(DELETE)(request), Need.in_cluster(Right.OPERATE))
 
 
+def _renew_lease(request: Any) -> Sequence[Need]:
+    return _named_or_prefix(request.runs, WRITE) if request.HasField("runs") else _agent(WRITE)(request)
+
+
 def _renew_leases(request: Any) -> Sequence[Need]:
-    return [_agent_need(WRITE, each.agent.namespace, each.agent.agent, each) for each in request.leases]
+    return [need for each in request.leases for need in _renew_lease(each)]
 
 
 def _compare(request: Any) -> Sequence[Need]:
@@ -316,7 +320,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
     **_rows(
         "LeaseService",
         AcquireLease=_acquire_lease,
-        RenewLease=_agent(WRITE),
+        RenewLease=_renew_lease,
         RenewLeases=_renew_leases,
         ReleaseLease=_agent(WRITE),
         DescribeLease=_describe_lease,
