@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 from tallystick.testing import SimCluster
@@ -23,7 +22,7 @@ async def lease_of_an_hour_expires(cluster: SimCluster) -> None:
     async with cluster.connect() as holder, cluster.connect() as waiter:
         lease = await holder.agent("worker").lease(ttl_s=HOUR_S).__aenter__()
         lease._keeping.cancel()  # as if its program had died
-        await asyncio.wait((lease._keeping,))
+        await lease._keeping.ended()
         async with waiter.agent("worker").lease(wait_s=2 * HOUR_S):
             assert HOUR_S < cluster.now_s - began_s < HOUR_S + 1
 

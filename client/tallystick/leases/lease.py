@@ -26,6 +26,7 @@ from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import watch
+from tallystick._util.late_task import LateTask
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.renewals import RETRY_PAUSE_S, Renewals
 from tallystick.leases.watchdog import RENEWALS, BlockedRenewal
@@ -85,7 +86,7 @@ class Lease:
         self._confirmed_s = 0.0
         self._is_lost = False
         self._over = asyncio.Event()
-        self._keeping: asyncio.Task[None] | None = None
+        self._keeping: LateTask | None = None
         self._effect_seed = ""
         self._run_prefix = ""
         self._run_start: lease_pb2.RunStart | None = None
@@ -197,8 +198,7 @@ class Lease:
         return _Watched(self, self._ref, self._confirm)
 
     def _keep(self) -> None:
-        self._keeping = asyncio.create_task(self._renew_until_lost())
-        self._keeping.add_done_callback(self._on_renewal_ended)
+        self._keeping = LateTask(self._until_renewal_s(), self._renew_until_lost)
 
     async def _raise_epoch(self) -> None:
         """Release the lease and acquire it again at once. If that fails in any way, the lease is lost."""
@@ -263,10 +263,10 @@ class Lease:
             keeping.cancel()
             await self._calls.background.complete(self._release(keeping, is_done, timeout_s), self._ref.agent)
 
-    async def _release(self, keeping: asyncio.Task[None], is_done: bool, timeout_s: float | None) -> None:
+    async def _release(self, keeping: LateTask, is_done: bool, timeout_s: float | None) -> None:
         request = lease_pb2.ReleaseLeaseRequest(agent=self._ref, epoch=self.epoch, actor=self._actor, is_done=is_done)
         try:
-            await asyncio.wait((keeping,))
+            await keeping.ended()
             answer = await self._calls.write(
                 lambda node: node.leases.ReleaseLease, request, key="", timeout_s=timeout_s
             )
@@ -371,23 +371,24 @@ class Lease:
     def _is_end(self, event: LeaseEvent) -> bool:
         return event.branch == (self._ref.branch or _MAIN) and event.change is not LeaseChange.ACQUIRED
 
-    def _on_renewal_ended(self, keeping: asyncio.Task[None]) -> None:
-        """Mark the lease as lost when its renewal task ends, unless the task was cancelled."""
-        if not keeping.cancelled():
-            self.lose()
+    def _until_renewal_s(self) -> float:
+        due_s = self._leases.renewals.next_time_s(self._confirmed_s, self._ttl_s / RENEWALS)
+        return max(0.0, due_s - self._calls.runtime.clock())
 
     async def _renew_until_lost(self) -> None:
         """Renew until the lease is lost, together with the client's other leases."""
         renewals = self._leases.renewals
         while True:
-            due_s = renewals.next_time_s(self._confirmed_s, self._ttl_s / RENEWALS)
-            await renewals.sleep(max(0.0, due_s - self._calls.runtime.clock()))
             try:
                 await self._renew(renewals.renew, self.remaining_s or None)
             except Refused:
                 return
             except TallystickError:  # no majority: retry while time is left
                 await renewals.sleep(min(RETRY_PAUSE_S, self.remaining_s))
+            except Exception:
+                self.lose()
+                raise
+            await renewals.sleep(self._until_renewal_s())
 
 
 class _Watched(NamedTuple):

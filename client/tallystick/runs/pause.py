@@ -32,6 +32,7 @@ from tallystick._model.log import Consistency
 from tallystick._model.owned_names import pause_request, prefix_of_pauses
 from tallystick._rpc.watch import follow, watch
 from tallystick._shared.calls import ClientCalls
+from tallystick._util.late_task import LateTask
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Compacted, Conflict, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, ManagedLease
@@ -228,7 +229,7 @@ class PauseGrants:
         gate = PauseGate()
         if not is_claimed or self._request is not None:
             await self._check(gate)
-        polling = asyncio.create_task(self._poll(gate))
+        polling = LateTask(POLL_S if gate.is_open else 0.0, lambda: self._poll(gate))
         self._fence.gate = gate
         try:
             yield gate
@@ -236,7 +237,7 @@ class PauseGrants:
             self._fence.gate = None
             polling.cancel()
             gate.open()
-            await asyncio.wait((polling,))
+            await polling.ended()
 
     async def grant(self, gate: PauseGate, is_asked: Callable[[], bool]) -> None:
         """Grant the pause that may be asked for. Return once it is over, and `is_asked` knows of no other."""
@@ -254,14 +255,13 @@ class PauseGrants:
     async def _poll(self, gate: PauseGate) -> None:
         can_watch = True
         while not self._leases.calls.closed:
-            if gate.is_open:
-                await asyncio.sleep(POLL_S)
-                try:
-                    if can_watch:
-                        await self._leases.wait_until_asked()
-                except TallystickError as error:
-                    can_watch = not isinstance(error, Refused)
+            try:
+                if can_watch and gate.is_open:
+                    await self._leases.wait_until_asked()
+            except TallystickError as error:
+                can_watch = not isinstance(error, Refused)
             await self.grant(gate, lambda: False)
+            await asyncio.sleep(POLL_S)
         gate.open()
 
     async def _check(self, gate: PauseGate) -> None:

@@ -28,7 +28,7 @@ async def freeze(lease: Lease) -> None:
     """The program that holds it renews no more, and does not know."""
     assert lease._keeping is not None
     lease._keeping.cancel()
-    await asyncio.wait((lease._keeping,))
+    await lease._keeping.ended()
 
 
 def believes(agent: Agent, epoch: int) -> None:
