@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import permutations
 from typing import Any, Final
-from unittest.mock import patch
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import AppendEntries
@@ -58,7 +56,7 @@ def _add_always(log: RaftLog, command: bytes, index: int, term: int) -> None:
 
 
 def _restore_nothing(log: RaftLog) -> None:
-    log._last = min(log._last, log._journal.last_index)
+    log.last_index = min(log.last_index, log._journal.last_index)
 
 
 deleting_always: Final = together(
@@ -85,10 +83,9 @@ def _old_appends(between: Callable[[float, float], float]) -> str:
 _encode_append, _decode_append = pysyncobj_patches._encode_append_entries, pysyncobj_patches._decode_append_entries
 
 
-def _encode_with_commit(message: pysyncobj_patches.Message) -> AppendEntries:
-    encoded = _encode_append(message)
-    encoded.commit_index = message["commit_index"]
-    return encoded
+def _encode_with_commit(message: pysyncobj_patches.Message, body: AppendEntries) -> None:
+    _encode_append(message, body)
+    body.commit_index = message["commit_index"]
 
 
 def _decode_with_commit(message: Any) -> pysyncobj_patches.Message:
@@ -318,7 +315,6 @@ GUARDS = (
     Guard(
         "applied-once",
         together(
-            lambda: patch.dict(os.environ, RAFT_STEADY_STATE="off"),
             replaced(Replica, "step", _step_applying),
             replaced(Replica, "apply", lambda _: None),
             replaced(Replica, "_apply_is_due", lambda replica: bool(replica._to_apply)),

@@ -11,13 +11,13 @@ import os
 
 import pytest
 
-_VARIABLES = ("TALLYSTICK_TRANSPORT", "TALLYSTICK_PEER_FRAMES_ADDRESS", "RAFT_STEADY_STATE")
+_VARIABLES = ("TALLYSTICK_TRANSPORT", "TALLYSTICK_PEER_FRAMES_ADDRESS")
 TRANSPORTS = {
     "new": {},
     # Clients send all their calls on one gRPC stream.
     "stream": {"TALLYSTICK_TRANSPORT": "grpc-stream"},
-    # As in 0.1.0, each call is a gRPC call, and Raft's messages go over gRPC and through pysyncobj.
-    "old": {"TALLYSTICK_TRANSPORT": "grpc", "TALLYSTICK_PEER_FRAMES_ADDRESS": "off", "RAFT_STEADY_STATE": "off"},
+    # As in 0.1.0, each call is a gRPC call, and Raft's messages go over gRPC.
+    "old": {"TALLYSTICK_TRANSPORT": "grpc", "TALLYSTICK_PEER_FRAMES_ADDRESS": "off"},
 }
 """The environment variables of each choice. The test kit passes them on to its nodes."""
 

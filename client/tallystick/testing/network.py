@@ -26,11 +26,7 @@ from tallystick.testing.proxy import OutgoingProxy, Proxy
 
 __all__ = ["CLIENTS", "LocalNetwork"]
 
-_SWITCHES: Final = (
-    "TALLYSTICK_PEER_FRAMES_ADDRESS",
-    "TALLYSTICK_CLIENT_FRAMES_ADDRESS",
-    "TALLYSTICK_RAFT_STEADY_STATE",
-)
+_SWITCHES: Final = ("TALLYSTICK_PEER_FRAMES_ADDRESS", "TALLYSTICK_CLIENT_FRAMES_ADDRESS")
 """Environment variables that nodes inherit if they are "off"."""
 
 

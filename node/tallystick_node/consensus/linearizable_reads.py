@@ -86,7 +86,8 @@ class LocalRead:
     """
 
     number: int
-    _is_waiting: bool = False
+    is_waiting: bool = False
+    """Whether a caller waits for the read."""
     _index: int | None = None
     _asked: tuple[str, int] = ("", 0)
     _asked_s: float = 0.0
@@ -94,26 +95,21 @@ class LocalRead:
     def begin(self) -> int:
         """Start a read in place of the previous one, and return its number."""
         self.number += 1
-        self._is_waiting, self._index, self._asked = True, None, ("", 0)
+        self.is_waiting, self._index, self._asked = True, None, ("", 0)
         return self.number
 
     def end(self) -> None:
         """Cancel the read."""
-        self._is_waiting = False
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether a caller waits for the read."""
-        return self._is_waiting
+        self.is_waiting = False
 
     @property
     def retry_s(self) -> float:
         """Time at which to ask the leader, for the first time or again."""
-        return self._asked_s + READ_RETRY_S if self._is_waiting and self._index is None else float("inf")
+        return self._asked_s + READ_RETRY_S if self.is_waiting and self._index is None else float("inf")
 
     def should_ask_leader(self, leader_id: str, term: int, now_s: float) -> bool:
         """Return whether to ask this leader now. If so, the request counts as sent."""
-        if not self._is_waiting or self._index is not None:
+        if not self.is_waiting or self._index is not None:
             return False
         if self._asked == (leader_id, term) and now_s < self.retry_s:
             return False
@@ -122,16 +118,16 @@ class LocalRead:
 
     def on_answer(self, number: int, index: int) -> bool:
         """Store the leader's answer: the index up to which this node must apply the log. Return whether it counts."""
-        is_awaited = self._is_waiting and number == self.number
+        is_awaited = self.is_waiting and number == self.number
         if is_awaited:
             self._index = index
         return is_awaited
 
     def pop_ready(self, applied_index: int) -> int | None:
         """Return the number of the read if it can be served now, and end it; else None."""
-        if not self._is_waiting or self._index is None or applied_index < self._index:
+        if not self.is_waiting or self._index is None or applied_index < self._index:
             return None
-        self._is_waiting = False
+        self.is_waiting = False
         return self.number
 
 
@@ -154,30 +150,31 @@ class Read:
 
 @dataclass(slots=True)
 class ReadRounds:
-    """Confirmation rounds of a leader. `round` is the number of the newest one."""
+    """Confirmation rounds of a leader.
+
+    Attributes:
+        round: number of the newest one.
+        asked: numbers of the reads that wait for the next round to begin, by node.
+        waiting: reads whose round has begun, by node.
+    """
 
     round: int = 0
-    _asked: dict[str, int] = field(default_factory=dict)
-    _waiting: dict[str, Read] = field(default_factory=dict)
+    asked: dict[str, int] = field(default_factory=dict)
+    waiting: dict[str, Read] = field(default_factory=dict)
     _answered: dict[str, int] = field(default_factory=dict)
-
-    @property
-    def is_asked(self) -> bool:
-        """Whether a read waits for the next round to begin."""
-        return bool(self._asked)
 
     def ask(self, node_id: str, number: int) -> None:
         """Add a node's read to the next round."""
-        self._asked[node_id] = number
+        self.asked[node_id] = number
 
     def begin(self, commit_index: int) -> bool:
         """Start a round for the reads that were added since the last one. Return False if there are none."""
-        if not self._asked:
+        if not self.asked:
             return False
         self.round += 1
-        for node_id, number in self._asked.items():
-            self._waiting[node_id] = Read(node_id, number, commit_index, self.round)
-        self._asked.clear()
+        for node_id, number in self.asked.items():
+            self.waiting[node_id] = Read(node_id, number, commit_index, self.round)
+        self.asked.clear()
         return True
 
     def on_answer(self, node_id: str, round_number: int) -> None:
@@ -186,9 +183,9 @@ class ReadRounds:
 
     def pop_confirmed(self, leader_id: str, is_majority: Callable[[Iterable[str]], bool]) -> list[Read]:
         """Remove and return the reads that a majority has confirmed."""
-        confirmed = [read for read in self._waiting.values() if is_majority(self._since(leader_id, read.round))]
+        confirmed = [read for read in self.waiting.values() if is_majority(self._since(leader_id, read.round))]
         for read in confirmed:
-            del self._waiting[read.node_id]
+            del self.waiting[read.node_id]
         return confirmed
 
     def _since(self, leader_id: str, round_number: int) -> list[str]:

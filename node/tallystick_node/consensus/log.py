@@ -32,11 +32,17 @@ class CommittedEntryLostError(Exception):
 
 
 class RaftLog:
-    """Implements the methods of `pysyncobj.journal.Journal`, and more for `RaftCore`."""
+    """Implements the methods of `pysyncobj.journal.Journal`, and more for `RaftCore`.
+
+    Attributes:
+        last_index: index of the last entry that is not hidden.
+        members: newest members, committed or not.
+        decided_members: newest committed members.
+    """
 
     def __init__(self, journal: Journal, applied_index: int, members: Members) -> None:
         self._journal = journal
-        self._last = 0
+        self.last_index = 0
         self._members: list[tuple[int, Members]] = []
         """Members by the index of their entry, ascending. The first ones are applied, or from the configuration."""
         self.committed_index = 0
@@ -47,16 +53,17 @@ class RaftLog:
 
     def restart(self, applied_index: int, members: Members) -> None:
         """Continue after the applied entries with those in the journal."""
-        self._last = self._journal.last_index
+        self.last_index = self._journal.last_index
         self.committed_index = max(1, applied_index, self._journal.base_index)
         self._members = [(applied_index, members)]
+        self.members = self.decided_members = members
         self._find_members(max(applied_index + 1, self._journal.first_index))
         self.is_unused = self._journal.base_index == 0 and self._has_only_no_ops()
 
     def _has_only_no_ops(self) -> bool:
         first = 1
-        while first <= self._last:
-            entries = self._journal.entries(first, self._last + 1, APPLY_BATCH_BYTES)
+        while first <= self.last_index:
+            entries = self._journal.entries(first, self.last_index + 1, APPLY_BATCH_BYTES)
             if not all(is_no_op(entry.data) for entry in entries):
                 return False
             first = entries[-1].index + 1
@@ -64,8 +71,8 @@ class RaftLog:
 
     def _find_members(self, first: int) -> None:
         """Find members entries among those that are not applied yet."""
-        while first <= self._last:
-            entries = self._journal.entries(first, self._last + 1, APPLY_BATCH_BYTES)
+        while first <= self.last_index:
+            entries = self._journal.entries(first, self.last_index + 1, APPLY_BATCH_BYTES)
             for entry in entries:
                 self._record_members(entry.index, entry.data)
             first = entries[-1].index + 1
@@ -74,41 +81,43 @@ class RaftLog:
         """Record the members of a new entry, and discard those from entries that it replaces."""
         while len(self._members) > 1 and self._members[-1][0] >= index:
             self._members.pop()
+            self.members = self._members[-1][1]
         if is_members_entry(data):
             members = decode_entry(data).members
             if members is not None and members.as_configured:
                 members = self.members.numbered(members.version, members.group, members.effects_id)
             if members is not None:
                 self._members.append((index, members))
+                self.members = members
 
     # The interface of `pysyncobj.journal.Journal`.
 
     def __len__(self) -> int:
-        return self._last - self.first_index + 1
+        return self.last_index - self.first_index + 1
 
     def __getitem__(self, position: int) -> LogTuple:
         # pysyncobj reads only index and term of [0] and [-1]; payloads are read through `window`
-        index = self._last if position == -1 else self.first_index + position
+        index = self.last_index if position == -1 else self.first_index + position
         return (b"", index, self._journal.term_at(index))
 
     def add(self, command: bytes, index: int, term: int) -> None:
         """Add an entry after the last one. An entry that was there before is kept as it is."""
-        if index != self._last + 1:
-            raise IndexError(f"entry {index} does not follow {self._last}")
+        if index != self.last_index + 1:
+            raise IndexError(f"entry {index} does not follow {self.last_index}")
         if not self._is_known(index, term):
             if index <= self.committed_index and index <= self._journal.last_index:
                 raise CommittedEntryLostError(index, term)
             self._journal.append(index, term, command)
             self.is_unused = self.is_unused and is_no_op(command)
             self._record_members(index, command)
-        self._last = index
+        self.last_index = index
 
     def _is_known(self, index: int, term: int) -> bool:
         return index <= self._journal.last_index and self._journal.term_at(index) == term
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 (pysyncobj's name)
         """Hide the entries from this position on, until they are added again or `restore_hidden_entries` is called."""
-        self._last = self.first_index + position - 1
+        self.last_index = self.first_index + position - 1
 
     def deleteEntriesTo(self, position: int) -> None:  # noqa: N802
         """Never called: compaction is done by `Replica.compact`."""
@@ -143,14 +152,9 @@ class RaftLog:
 
     # Calls of `RaftCore`.
 
-    @property
-    def last_index(self) -> int:
-        """Index of the last entry that is not hidden."""
-        return self._last
-
     def restore_hidden_entries(self) -> None:
         """Restore hidden entries that no new entry replaced. Called after each message."""
-        self._last = self._journal.last_index
+        self.last_index = self._journal.last_index
 
     def hide_own_removal(self, node_id: str) -> None:
         """Until `restore_hidden_entries`, hide an uncommitted entry that removes or demotes this node, and all entries
@@ -164,7 +168,7 @@ class RaftLog:
         index, members = self._members[-1]
         is_demoted = self._members[-2:][0][1].is_voter(node_id) and not members.is_voter(node_id)
         if index > self.committed_index and (is_demoted or members.get(node_id) is None):
-            self._last = min(self._last, index - 1)
+            self.last_index = min(self.last_index, index - 1)
 
     def window(self, first: int | None, count: int | None, max_bytes: int | None) -> list[LogTuple]:
         """Return entries from index `first` on, at most `count` and about `max_bytes`; none if `first` is not in the
@@ -173,23 +177,13 @@ class RaftLog:
         Without `max_bytes` pysyncobj needs only index and term, and without `count` only whether there is more than one
         entry. So payloads are read from disk only for peers.
         """
-        if first is None or first < self.first_index or first > self._last:
+        if first is None or not self.first_index <= first <= self.last_index:
             return []
         if max_bytes is None:
-            end = min(self._last + 1, first + min(count or 2, APPLY_BATCH_ENTRIES))
+            end = min(self.last_index + 1, first + min(count or 2, APPLY_BATCH_ENTRIES))
             return [(b"", index, self._journal.term_at(index)) for index in range(first, end)]
-        found = self._journal.entries(first, self._last + 1, max_bytes)
+        found = self._journal.entries(first, self.last_index + 1, max_bytes)
         return [(entry.data, entry.index, entry.term) for entry in found]
-
-    @property
-    def members(self) -> Members:
-        """Newest members, committed or not."""
-        return self._members[-1][1]
-
-    @property
-    def decided_members(self) -> Members:
-        """Newest committed members."""
-        return self._members[0][1]
 
     @property
     def members_index(self) -> int:
@@ -212,6 +206,7 @@ class RaftLog:
         """Discard members that were replaced by newer committed ones."""
         while len(self._members) > 1 and self._members[1][0] <= commit_index:
             self._members.pop(0)
+            self.decided_members = self._members[0][1]
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry in the log."""

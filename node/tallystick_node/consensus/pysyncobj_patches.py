@@ -7,21 +7,21 @@ rules that pysyncobj lacks or gets wrong are in `raft.py`. Only these two module
 from __future__ import annotations
 
 import _socket
+import contextlib
 import logging
 import queue
 import random
 import socket
-import zlib
 from collections.abc import Callable
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, Self
 
 import pysyncobj.pickle as engine_pickle
 import pysyncobj.syncobj as engine
-from pysyncobj.config import FAIL_REASON, SyncObjConf
+from pysyncobj.config import SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.version import VERSION
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, LogEntry, RaftMessage, VoteReply, VoteRequest
+from tallystick.peer.v1.peer_pb2 import AppendEntries, RaftMessage, VoteReply, VoteRequest
 from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.tuning import Tuning
 
@@ -50,15 +50,22 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
     Args:
         durable_index: returns the last index of the log that is synced.
         send: gets each message of pysyncobj, with its receiver.
+
+    Attributes:
+        term: current term.
+        is_leader: whether this member leads, as far as it knows.
+        role_changes: number of changes of the term or the role so far.
     """
 
-    _SyncObj__otherNodes: set[Node]
-    _SyncObj__readonlyNodes: set[Node]
+    _SyncObj__otherNodes: set[Peer]
+    _SyncObj__readonlyNodes: set[Peer]
     _SyncObj__raftElectionDeadline: float
-    _SyncObj__raftLeader: Node | None
+    _SyncObj__raftLeader: Peer | None
     _SyncObj__raftNextIndex: dict[Node, int]
     _SyncObj__lastResponseTime: dict[Node, float]
-    _SyncObj__commandsWaitingCommit: dict[int, object]
+    _SyncObj__newAppendEntriesTime: float
+    _SyncObj__transferInProgress: bool
+    _SyncObj__noopIDx: int
     _SyncObj__raftLastApplied: int
     _SyncObj__raftCommitIndex: int
 
@@ -67,7 +74,7 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
         node_id: str,
         raft_log: RaftLog,
         durable_index: Callable[[], int],
-        send: Callable[[Node, Message], None],
+        send: Callable[[Peer, Message], None],
         *,
         tuning: Tuning,
         clock: Callable[[], float],
@@ -80,23 +87,16 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
         """Indexes of newly committed entries, in order, until the replica takes them."""
         self.refused = 0
         """Number of proposals that did not get into the log, until the replica resets it."""
+        self.term = self.role_changes = 0
+        self.is_leader = False
         self._bind()
         engine.createJournal = lambda _file: raft_log
         super().__init__(Peer(node_id), [], self._conf(tuning), transport=_Transport(send))
+        self.term = self._SyncObj__raftCurrentTerm
         self._SyncObj__raftLastApplied = raft_log.committed_index
         self._SyncObj__raftMatchIndex = DurableMatchIndex(durable_index)
         self._SyncObj__serializer = _NoSerializer()
         raft_log.restore_hidden_entries()
-
-    @property
-    def term(self) -> int:
-        """Current term."""
-        return int(self._SyncObj__raftCurrentTerm)
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this member leads, as far as it knows."""
-        return bool(self._SyncObj__raftState == LEADER)
 
     @property
     def is_candidate(self) -> bool:
@@ -107,15 +107,9 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
     def leader_id(self) -> str | None:
         """Id of the leader, or None if unknown."""
         leader = self._SyncObj__raftLeader
-        return None if leader is None else str(leader.id)
+        return None if leader is None else leader.node_id
 
-    @property
-    def commit_index(self) -> int:
-        """Index of the last entry that is known to be committed."""
-        return int(self._SyncObj__raftCommitIndex)
-
-    @staticmethod
-    def _conf(tuning: Tuning) -> SyncObjConf:
+    def _conf(self, tuning: Tuning) -> SyncObjConf:
         return SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=False,  # a commit would wait for the next heartbeat (fault 11 of pysyncobj)
@@ -129,6 +123,7 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
             commandsWaitLeader=False,
             dynamicMembershipChange=False,
             useFork=False,
+            onStateChanged=self._on_role_changed,
         )
 
     def _bind(self) -> None:
@@ -136,24 +131,27 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
         engine.monotonicTime = self._clock
         engine.random = self._rng
 
-    def _drop_late_commands(self) -> None:
-        """Discard commands left in pysyncobj's queue by a tick that lasted too long: one could be proposed twice."""
-        while True:
-            try:
-                self._SyncObj__commandsQueue.get_nowait()
-            except queue.Empty:
-                return
-            self.refused += 1
+    def _drop_late_command(self) -> None:
+        """Discard a command left in pysyncobj's queue by a tick that lasted too long: it could be proposed twice."""
+        with contextlib.suppress(queue.Empty):
+            self._SyncObj__commandsQueue.get_nowait()
 
-    def _on_outcome(self, _result: object, error: int) -> None:
-        """Count a failed proposal. The result of a successful one follows when it is applied."""
-        if error in (FAIL_REASON.MISSING_LEADER, FAIL_REASON.QUEUE_FULL, FAIL_REASON.NOT_LEADER):
-            self.refused += 1
+    def _on_role_changed(self, _before: int, role: int) -> None:
+        self.is_leader = role == LEADER
+        self.role_changes += 1
 
     # Overrides of pysyncobj's methods.
 
+    def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802
+        super()._SyncObj__setCurrentTerm(term, voted_for)
+        self.term = term
+        self.role_changes += 1
+
     def _SyncObj__doApplyCommand(self, _command: bytes) -> None:  # noqa: N802
-        self.committed.append(self.raftLastApplied + 1)
+        self.committed.append(self._SyncObj__raftLastApplied + 1)
+
+    def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802
+        return self._raft_log.last_index
 
     def _SyncObj__getEntries(  # noqa: N802
         self, first: int | None, count: int | None = None, max_bytes: int | None = None
@@ -167,15 +165,19 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
         return None
 
 
-class Peer(Node):  # type: ignore[misc]
-    """A node with the same hash in every process, so that sets of nodes have a reproducible order."""
+class Peer(int, Node):  # type: ignore[misc]
+    """A node, which is hashed and compared as the number that its id spells.
+
+    That hash is the same in every process, so sets of nodes have a reproducible order. It also needs no Python code,
+    and pysyncobj looks a node up dozens of times for each entry.
+    """
+
+    def __new__(cls, node_id: str) -> Self:
+        return super().__new__(cls, int.from_bytes(node_id.encode() + b"\x01"))
 
     def __init__(self, node_id: str) -> None:
-        super().__init__(node_id)
-        self._hash = zlib.crc32(node_id.encode())
-
-    def __hash__(self) -> int:
-        return self._hash
+        Node.__init__(self, node_id)
+        self.node_id = node_id
 
 
 class DurableMatchIndex(dict[Node, int]):
@@ -203,19 +205,19 @@ class UnknownMessageError(Exception):
     """pysyncobj tried to send a message that is not supported."""
 
 
-def _encode_append_entries(message: Message) -> AppendEntries:
+def _encode_append_entries(message: Message, body: AppendEntries) -> None:
+    """Fill in the body of a message. One that was built apart would be copied, with all its entries."""
     if "prevLogIdx" not in message:
-        return AppendEntries(needs_snapshot=True)
+        body.needs_snapshot = True
+        return
     if "transmission" in message:
         raise UnknownMessageError("an entry was cut in pieces: it is larger than admitted")
     if message["prevLogIdx"] is None:
         raise UnknownMessageError("a peer is to be sent what comes behind the end of the log")
-    return AppendEntries(
-        prev_index=message["prevLogIdx"],
-        prev_term=message["prevLogTerm"],
-        commit_index=message["commit_index"],
-        entries=[LogEntry(index=index, term=term, data=data) for data, index, term in message["entries"]],
-    )
+    body.prev_index, body.prev_term = message["prevLogIdx"], message["prevLogTerm"]
+    body.commit_index = message["commit_index"]
+    for data, index, term in message["entries"]:
+        body.entries.add(index=index, term=term, data=data)
 
 
 def encode_message(message: Message, term: int) -> RaftMessage:
@@ -226,10 +228,14 @@ def encode_message(message: Message, term: int) -> RaftMessage:
     """
     kind = message["type"]
     if kind == "append_entries":
-        return RaftMessage(term=message["term"], append_entries=_encode_append_entries(message))
+        encoded = RaftMessage(term=message["term"])
+        _encode_append_entries(message, encoded.append_entries)
+        return encoded
     if kind == "next_node_idx":
-        reply = AppendReply(next_index=message["next_node_idx"], reset=message["reset"], success=message["success"])
-        return RaftMessage(term=term, append_reply=reply)
+        encoded = RaftMessage(term=term)
+        reply = encoded.append_reply
+        reply.next_index, reply.reset, reply.success = message["next_node_idx"], message["reset"], message["success"]
+        return encoded
     if kind == "request_vote":
         request = VoteRequest(last_index=message["last_log_index"], last_term=message["last_log_term"])
         return RaftMessage(term=message["term"], vote_request=request)
@@ -291,7 +297,7 @@ class _Transport:
 
     ready = True
 
-    def __init__(self, send: Callable[[Node, Message], None]) -> None:
+    def __init__(self, send: Callable[[Peer, Message], None]) -> None:
         self.send = send
 
     def __getattr__(self, name: str) -> Callable[..., None]:

@@ -9,20 +9,18 @@ from __future__ import annotations
 
 import math
 import random
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from pysyncobj.node import Node
-
-from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, LogEntry, RaftMessage, TimeoutNow
+from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, RaftMessage, TimeoutNow
 from tallystick_node.consensus.limits import COMMIT_NOTICE_S, LOST_LEADER_BEATS, STEP_DOWN_ELECTIONS, VOTE_PAUSE_S
 from tallystick_node.consensus.linearizable_reads import Read, ReadRounds
 from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.pysyncobj_patches import (
     FOLLOWER,
-    LEADER,
     Message,
     PatchedSyncObj,
     Peer,
@@ -41,6 +39,12 @@ class RaftCore(PatchedSyncObj):
 
     Call `step` often, and `receive` for each message. Then take the messages with `pop_messages`, and the entries in
     `committed` that are synced here. Use it on one thread only.
+
+    Attributes:
+        commit_index: index of the last entry that is known to be committed.
+        members: newest members in this member's log, committed or not.
+        decided_members: newest committed members.
+        leads_alone: whether this member leads a cluster of one.
     """
 
     def __init__(
@@ -55,19 +59,23 @@ class RaftCore(PatchedSyncObj):
     ) -> None:
         self._tuning = tuning
         self._node_id = node_id
-        self._members = raft_log.members
+        self.members = raft_log.members
+        self.decided_members = raft_log.decided_members
+        self.commit_index = raft_log.committed_index
+        self.leads_alone = False
         self._peers: dict[str, Peer] = {}
         """All peers that were ever named, members or not."""
         self._votes = _VoteCount()
         self._rounds = ReadRounds()
-        self._rounds_term = 0
-        self._windows: dict[Node, SendWindow] = {}
-        self._blocked_peers: set[Node] = set()
+        self._windows: dict[Peer, SendWindow] = defaultdict(lambda: SendWindow(probing=True))
+        self._blocked_peers: set[Peer] = set()
         self._slowest_index = raft_log.first_index
         self._durable_index = durable_index
         self._entry: bytes | None = None
         """Proposed entry for the next step."""
         self._outbox: list[tuple[str, RaftMessage]] = []
+        self._last_append: tuple[Message, RaftMessage] | None = None
+        """The last append_entries of the running call, as pysyncobj gave it and encoded. Most peers get the same."""
         self._last_leader_contact_s = clock() - tuning.election_max_s
         self._restarted_s = clock() if raft_log.getCurrentTerm() else -math.inf
         """Time of the start, if an earlier process may have answered a leader."""
@@ -97,48 +105,28 @@ class RaftCore(PatchedSyncObj):
     def step(self) -> None:
         """Handle due elections, heartbeats, commits and the proposed entry."""
         entry, self._entry = self._entry, None
-        if self._step_in_steady_state(entry):
-            self._finish_call()
+        if self._rounds.asked:
+            self._start_round()
+        if self.leads_alone and self.has_committed_in_term:
+            self._step_alone(entry)
+        elif self._block_full_windows() or entry is not None or self._is_tick_due():
+            self._step_in_pysyncobj(entry)
+        elif not self._rounds.waiting:
             return
-        self._bind()
-        if entry is not None:
-            self._applyCommand(entry, self._on_outcome)
-        if self._election_is_due():
-            self._request_pre_votes()
-        self._start_round()
-        self._block_full_windows()
-        self._tick()
-        self._send_heartbeats_to_blocked()
-        self._drop_late_commands()
         self._finish_call()
 
     def receive(self, peer_id: str, message: RaftMessage) -> None:
         """Handle a message of a peer. Outdated messages, and vote requests to be ignored, change nothing."""
         if self.lost_index:
             return
-        if self._receive_in_steady_state(peer_id, message):
-            self._finish_call()
-            return
-        if self._ignores_vote_request(message) or self._is_not_member(message):
-            return
         self._bind()
-        self._block_full_windows()
-        peer = self._peer(peer_id)
-        self._adopt_term(message)
-        if message.HasField("vote_request") or message.HasField("pre_vote_request"):
-            self._raft_log.hide_own_removal(self._node_id)
-        if message.HasField("pre_vote_request"):
-            self._answer_pre_vote(peer_id, message)
-        elif message.HasField("pre_vote_reply"):
-            self._count_pre_vote(peer_id, message)
-        elif message.HasField("timeout_now"):
-            self._start_requested_election(peer_id, message)
-        elif message.HasField("append_entries") and message.term < self.term:
-            # pysyncobj does not answer here, and the sender would never learn that its term is over
-            self._answer_round = 0  # the sender may lead in this term by now, and this must not count for its rounds
-            self._refuse_entries(peer, next_index=1, reset=False)
-        elif not self._is_stale_reply(peer_id, message):
-            self._handle_in_pysyncobj(peer, message)
+        kind = message.WhichOneof("body")
+        if kind == "append_entries":
+            self._receive_entries(self._peer(peer_id), message)
+        elif kind == "append_reply":
+            self._receive_reply(self._peer(peer_id), message)
+        elif not (self._ignores_vote_request(message) or self._is_not_member(message)):
+            self._receive_for_election(self._peer(peer_id), message)
         self._finish_call()
 
     def pop_messages(self) -> list[tuple[str, RaftMessage]]:
@@ -155,7 +143,8 @@ class RaftCore(PatchedSyncObj):
 
         The request is lost if the leadership ends before.
         """
-        self._rounds_of_term().ask(node_id, number)
+        if self.is_leader:
+            self._rounds.ask(node_id, number)
 
     def peer_connected(self, peer_id: str) -> None:
         """Record that messages can reach this peer."""
@@ -200,8 +189,7 @@ class RaftCore(PatchedSyncObj):
         self._SyncObj__raftLeader = None
         self._raft_log.restore_hidden_entries()
         last_index = self._raft_log.last_index
-        self.committed += range(self.raftLastApplied + 1, last_index + 1)
-        self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = last_index
+        self._commit_to(last_index)
         self._finish_call()
 
     def restart(self, applied_index: int, members: Members) -> None:
@@ -217,7 +205,7 @@ class RaftCore(PatchedSyncObj):
         self._SyncObj__raftCommitIndex = max(
             self._raft_log.committed_index, min(self.commit_index, self._raft_log.last_index)
         )
-        self._raft_log.committed_index = self.commit_index
+        self.commit_index = self._raft_log.committed_index = self._SyncObj__raftCommitIndex
         self._slowest_index = max(self._slowest_index, self._raft_log.first_index)
         self.committed.clear()
         self.wanted_index = 0
@@ -229,7 +217,7 @@ class RaftCore(PatchedSyncObj):
     def next_deadline_s(self) -> float:
         """Time of the next `step` if no message arrives before, on the clock of this core."""
         if self.is_leader:
-            waits = self._rounds_of_term().is_asked and self.has_committed_in_term
+            waits = self._rounds.asked and self.has_committed_in_term
             return 0.0 if waits else float(self._SyncObj__newAppendEntriesTime)
         if not self._may_lead:
             return math.inf  # a learner only reacts to messages
@@ -259,16 +247,6 @@ class RaftCore(PatchedSyncObj):
         return self._clock() if self.is_leader else self._last_leader_contact_s
 
     @property
-    def members(self) -> Members:
-        """Newest members in this member's log, committed or not."""
-        return self._members
-
-    @property
-    def decided_members(self) -> Members:
-        """Newest committed members."""
-        return self._raft_log.decided_members
-
-    @property
     def members_index(self) -> int:
         """Index of the entry that set the members. After a restart, the entry may be an earlier one."""
         return self._raft_log.members_index
@@ -291,13 +269,13 @@ class RaftCore(PatchedSyncObj):
     @property
     def has_committed_in_term(self) -> bool:
         """On a leader: whether an entry of its term is committed, and with it all acknowledged entries."""
-        return self._raft_log.term_at(self.commit_index) == self.term
+        return self.is_leader and self.commit_index >= self._SyncObj__noopIDx
 
     @property
     def match_indexes(self) -> dict[str, int]:
         """On a leader: the last index that each peer has on disk."""
         match = self._SyncObj__raftMatchIndex
-        others = [node_id for node_id in self._members.node_ids if node_id != self._node_id]
+        others = [node_id for node_id in self.members.node_ids if node_id != self._node_id]
         return {node_id: match.get(self._peer(node_id), 0) for node_id in others} if self.is_leader else {}
 
     def acknowledged(self) -> dict[str, tuple[int, int]]:
@@ -316,16 +294,54 @@ class RaftCore(PatchedSyncObj):
     def slowest_index(self) -> int:
         """Index up to which entries are committed and on the disks of all members. It never decreases."""
         if self.is_leader:
-            everyone_has = min(self.match_indexes.values(), default=self._durable_index())
-            self._slowest_index = max(self._slowest_index, min(everyone_has, self.commit_index))
+            everyone_has = min(self._SyncObj__raftMatchIndex.values(), default=self._durable_index())
+            self._slowest_index = max(self._slowest_index, min(everyone_has, self._SyncObj__raftCommitIndex))
         return self._slowest_index
 
     @property
     def round(self) -> int:
         """Number of the current read round, which each append_entries carries."""
-        return self._rounds_of_term().round
+        return self._rounds.round
+
+    # The only member of a cluster.
+
+    def _step_alone(self, entry: bytes | None) -> None:
+        """Commit what is synced, and add the proposed entry. There is nothing to replicate, and no answer to count."""
+        self._SyncObj__newAppendEntriesTime = self._clock() + self._tuning.heartbeat_s
+        self._commit_to(max(self.commit_index, self._durable_index()))
+        if entry is not None:
+            self._raft_log.add(entry, self._raft_log.last_index + 1, self.term)
+
+    def _commit_to(self, index: int) -> None:
+        self.committed += range(self._SyncObj__raftLastApplied + 1, index + 1)
+        self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = index
 
     # Calls of pysyncobj, and its messages.
+
+    def _is_tick_due(self) -> bool:
+        """Whether pysyncobj may have to commit or report entries, send a heartbeat, step down or start an election."""
+        if self.commit_index > self._SyncObj__raftLastApplied or self._SyncObj__transferInProgress:
+            return True
+        now_s = self._clock()
+        if not self.is_leader:
+            return min(self.next_deadline_s, self._SyncObj__raftElectionDeadline) <= now_s
+        silent_s = now_s - min(self._SyncObj__lastResponseTime.values(), default=now_s)
+        is_late = self._SyncObj__newAppendEntriesTime <= now_s or silent_s >= self._tuning.election_max_s
+        return is_late or self.commit_index < self._raft_log.last_index
+
+    def _step_in_pysyncobj(self, entry: bytes | None) -> None:
+        self._bind()
+        last_index, was_leader = self._raft_log.last_index, self.is_leader
+        if not was_leader and self._election_is_due():
+            self._request_pre_votes()
+        if was_leader and entry is not None:
+            self._applyCommand(entry, None)  # its outcome follows when it is applied
+        self._tick()
+        if self._blocked_peers:
+            self._send_heartbeats_to_blocked()
+        if entry is not None and not (was_leader and self._raft_log.last_index > last_index):
+            self._drop_late_command()
+            self.refused += 1
 
     def _tick(self) -> None:
         """Run pysyncobj's tick with the election deadline hidden, unless a pre-vote was won.
@@ -346,37 +362,72 @@ class RaftCore(PatchedSyncObj):
             self._SyncObj__raftElectionDeadline = self._clock() + self._SyncObj__generateRaftTimeout()
         self._SyncObj__transferInProgress = False  # otherwise heartbeats would be ignored after a failed transfer
 
-    def _handle_in_pysyncobj(self, peer: Node, message: RaftMessage) -> None:
-        next_index = self._SyncObj__raftNextIndex.get(peer, 0)
-        known_index = self._heartbeat_index(peer) if message.HasField("append_reply") else 0
-        if message.HasField("append_entries"):
-            self._last_leader_contact_s = self._clock()
-            self._answer_round = message.append_entries.round
-            # set before the answer, which must not request entries that the sender may have removed
-            self._slowest_index = max(self._slowest_index, message.append_entries.slowest_index)
-            _, first_index, first_term = self._raft_log[0]
-            message = _skip_committed_entries(message, first_index, first_term)
+    def _receive_entries(self, peer: Peer, message: RaftMessage) -> None:
+        if message.term < self.term:
+            # pysyncobj does not answer here, and the sender would never learn that its term is over
+            self._answer_round = 0  # the sender may lead in this term by now, and this must not count for its rounds
+            self._refuse_entries(peer, next_index=1, reset=False)
+            return
+        body = message.append_entries
+        self._last_leader_contact_s = self._clock()
+        self._answer_round = body.round
+        # set before the answer, which must not request entries that the sender may have removed
+        self._slowest_index = max(self._slowest_index, body.slowest_index)
+        if body.prev_index < self._raft_log.first_index and not body.needs_snapshot:
+            message = _skip_committed_entries(message, *self._raft_log[0][1:])
         self._SyncObj__onMessageReceived(peer, decode_message(message))
-        if message.HasField("append_entries") and message.append_entries.needs_snapshot:
-            self._answer_needs_snapshot(peer, message.append_entries.prev_index)
-        if message.HasField("append_reply") and self.is_leader:
-            self._rounds_of_term().on_answer(peer.id, message.append_reply.round)
-            self._update_send_window(peer, message.append_reply, next_index, known_index)
+        if body.needs_snapshot:
+            self._answer_needs_snapshot(peer, body.prev_index)
+
+    def _receive_reply(self, peer: Peer, message: RaftMessage) -> None:
+        if message.term > self.term:
+            self._adopt_term(message.term)
+        if not self.is_leader or self._is_stale_reply(peer.node_id, message):
+            return
+        next_index, known_index = self._SyncObj__raftNextIndex.get(peer, 0), self._heartbeat_index(peer)
+        self._SyncObj__onMessageReceived(peer, decode_message(message))
+        reply = message.append_reply
+        self._rounds.on_answer(peer.node_id, reply.round)
+        self._update_send_window(peer, reply, next_index, known_index)
+
+    def _receive_for_election(self, peer: Peer, message: RaftMessage) -> None:
+        kind = message.WhichOneof("body")
+        if message.term > self.term and kind != "vote_request":
+            self._adopt_term(message.term)
+        if kind in ("vote_request", "pre_vote_request"):
+            self._raft_log.hide_own_removal(self._node_id)
+        if kind == "pre_vote_request":
+            self._answer_pre_vote(peer.node_id, message)
+        elif kind == "pre_vote_reply":
+            self._count_pre_vote(peer.node_id, message)
+        elif kind == "timeout_now":
+            self._start_requested_election(peer.node_id, message)
+        elif not self._is_stale_reply(peer.node_id, message):
+            self._SyncObj__onMessageReceived(peer, decode_message(message))
 
     def _finish_call(self) -> None:
         """End a step or message: unblock peers, restore the log's tail, and follow new commits, members and reads."""
+        log, self._last_append = self._raft_log, None
         if self._blocked_peers:
             self._SyncObj__connectedNodes |= self._blocked_peers
             self._blocked_peers.clear()
-        self._raft_log.restore_hidden_entries()
+        log.restore_hidden_entries()
         # pysyncobj may have computed a lower index while the tail was hidden, but committed entries stay committed
-        commit_index = max(self.commit_index, self._raft_log.committed_index)
-        self._SyncObj__raftCommitIndex = self._raft_log.committed_index = commit_index
-        if self.wanted_index <= commit_index:
+        self.commit_index = max(self._SyncObj__raftCommitIndex, log.committed_index)
+        self._SyncObj__raftCommitIndex = log.committed_index = self.commit_index
+        if self.wanted_index <= self.commit_index:
             self.wanted_index = 0  # another leader's journal still had the missing entries
-        self._follow_members()
-        if self.is_leader:
-            self.reads += self._rounds_of_term().pop_confirmed(self._node_id, self._members.is_majority)
+        if not (log.members is self.members is self.decided_members):
+            self._follow_members()
+        if self._rounds.waiting:
+            self.reads += self._rounds.pop_confirmed(self._node_id, self.members.is_majority)
+
+    def _on_role_changed(self, before: int, role: int) -> None:
+        """Forget the reads and the messages of a leadership, which must not confirm or block those of the next."""
+        super()._on_role_changed(before, role)
+        self._rounds = ReadRounds()
+        self._windows.clear()
+        self.leads_alone = self.is_leader and self.members.node_ids == (self._node_id,)
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         """Notify followers of a commit at once only if one of them waits for it.
@@ -386,14 +437,14 @@ class RaftCore(PatchedSyncObj):
         """
         if not super()._SyncObj__applyLogEntries() or not self.is_leader:
             return False
-        if self.commit_index <= self.awaited_index:
+        if self._SyncObj__raftCommitIndex <= self.awaited_index:
             return True
         self._send_by(self._clock() + COMMIT_NOTICE_S)
         return False
 
     def _send_by(self, deadline_s: float) -> None:
         """Send the next append_entries at this time, or earlier."""
-        self._SyncObj__newAppendEntriesTime: float = min(self.next_deadline_s, deadline_s)
+        self._SyncObj__newAppendEntriesTime = min(self._SyncObj__newAppendEntriesTime, deadline_s)
 
     def _peer(self, node_id: str) -> Peer:
         """Return the peer with this id. It need not be a member by this log: a leader may know newer members."""
@@ -401,25 +452,32 @@ class RaftCore(PatchedSyncObj):
             self._peers[node_id] = Peer(node_id)
         return self._peers[node_id]
 
-    def _send(self, node: Node, message: Message) -> None:
+    def _send(self, node: Peer, message: Message) -> None:
         """Queue a message of pysyncobj, with the fields that pysyncobj does not have."""
-        if message["type"] == "apply_command":  # it forwards a proposal, since this member no longer leads
-            self.refused += 1
-            return
-        if message["type"] == "next_node_idx" and message["reset"]:
-            message["next_node_idx"] = self._first_index_of_term(message["next_node_idx"])
-        encoded = encode_message(message, self.term)
-        if encoded.HasField("append_entries"):
-            encoded.append_entries.slowest_index = self.slowest_index
-            encoded.append_entries.round = self.round
-            if encoded.append_entries.needs_snapshot:
-                encoded.append_entries.prev_index = self._raft_log.first_index
+        kind = message["type"]
+        if kind == "append_entries":
+            encoded = self._encode_entries(message)
             self._on_entries_sent(node, encoded)
-        elif encoded.HasField("append_reply"):
+        elif kind == "next_node_idx":
+            if message["reset"]:
+                message["next_node_idx"] = self._first_index_of_term(message["next_node_idx"])
+            encoded = encode_message(message, self.term)
             encoded.append_reply.round = self._answer_round
-        elif encoded.HasField("vote_request"):
-            encoded.vote_request.handed_over = self._votes.handed_over_term == self.term
-        self._queue(node.id, encoded)
+        else:
+            encoded = encode_message(message, self.term)
+            if kind == "request_vote":
+                encoded.vote_request.handed_over = self._votes.handed_over_term == self.term
+        self._queue(node.node_id, encoded)
+
+    def _encode_entries(self, message: Message) -> RaftMessage:
+        if self._last_append is None or self._last_append[0] != message:
+            encoded = encode_message(message, self.term)
+            body = encoded.append_entries
+            body.slowest_index, body.round = self.slowest_index, self._rounds.round
+            if body.needs_snapshot:
+                body.prev_index = self._raft_log.first_index
+            self._last_append = (message, encoded)
+        return self._last_append[1]
 
     def _queue(self, peer_id: str, message: RaftMessage) -> None:
         """Queue a message, and drop the last one to the same peer if this one makes it redundant."""
@@ -435,7 +493,7 @@ class RaftCore(PatchedSyncObj):
 
     @property
     def _may_lead(self) -> bool:
-        return self._members.is_voter(self._node_id) and not self.is_behind and not self.lost_index
+        return self.members.is_voter(self._node_id) and not self.is_behind and not self.lost_index
 
     @property
     def _pauses_votes(self) -> bool:
@@ -458,7 +516,7 @@ class RaftCore(PatchedSyncObj):
         leader = self._SyncObj__raftLeader
         if leader is None or leader in self._SyncObj__connectedNodes:
             return math.inf
-        turn = [voter for voter in self._members.voter_ids if voter != leader.id].index(self._node_id)
+        turn = [voter for voter in self.members.voter_ids if voter != leader.node_id].index(self._node_id)
         silent_s = max(LOST_LEADER_BEATS * self._tuning.heartbeat_s, VOTE_PAUSE_S)  # the others vote from then on
         return self._last_leader_contact_s + silent_s + (1 + turn) * self._tuning.heartbeat_s
 
@@ -473,7 +531,7 @@ class RaftCore(PatchedSyncObj):
         That is the voter with the lowest id, once all others are connected. They still have their timeouts, in case it
         is not elected.
         """
-        is_new = self.term == 0 and self._node_id == min(self._members.voter_ids, default=None)
+        is_new = self.term == 0 and self._node_id == min(self.members.voter_ids, default=None)
         return is_new and self._SyncObj__otherNodes <= self._SyncObj__connectedNodes
 
     def _become_follower(self) -> None:
@@ -500,11 +558,9 @@ class RaftCore(PatchedSyncObj):
         votes.handed_over_term = self.term + 1 if handed_over else 0
         self._SyncObj__raftElectionDeadline = _ELECTION_GRANTED_S
 
-    def _adopt_term(self, message: RaftMessage) -> None:
-        """Become a follower on a message with a newer term, where pysyncobj does not do that itself."""
-        if message.term <= self.term or message.HasField("append_entries") or message.HasField("vote_request"):
-            return
-        self._SyncObj__setCurrentTerm(message.term, None)
+    def _adopt_term(self, term: int) -> None:
+        """Become a follower in a newer term. pysyncobj does that only for an append_entries or a vote request."""
+        self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
 
@@ -513,9 +569,9 @@ class RaftCore(PatchedSyncObj):
     def _is_stale_reply(self, peer_id: str, message: RaftMessage) -> bool:
         """Whether to ignore a reply: one of another term, of a non-member, or a second vote (fault 6 of pysyncobj)."""
         if message.HasField("append_reply"):
-            return message.term != self.term or peer_id not in self._members.node_ids
+            return message.term != self.term or peer_id not in self.members.node_ids
         if message.HasField("vote_reply"):
-            counts = message.term == self.term and self._members.is_voter(peer_id)
+            counts = message.term == self.term and self.members.is_voter(peer_id)
             return not counts or not self._votes.is_new(peer_id, self.term)
         return False
 
@@ -560,7 +616,7 @@ class RaftCore(PatchedSyncObj):
         self._SyncObj__raftLeader = None
         self._votes.pre_votes, self._votes.pre_vote_term = set(), self.term + 1
         last = self._raft_log[-1]
-        for peer_id in self._members.voter_ids:
+        for peer_id in self.members.voter_ids:
             if peer_id == self._node_id:
                 continue
             request = RaftMessage(term=self.term)
@@ -587,19 +643,21 @@ class RaftCore(PatchedSyncObj):
         granted = {self._node_id, *self._votes.pre_votes}
         # An empty member may have lost its disk, and so may a majority. Only empty members grant it a pre-vote, so with
         # those of all voters it knows that none has data.
-        if granted.issuperset(self._members.voter_ids) if self.is_empty else self._members.is_majority(granted):
+        if granted.issuperset(self.members.voter_ids) if self.is_empty else self.members.is_majority(granted):
             self._grant_election(handed_over=False)
 
     # Members. `member_changes.py` checks their changes (fault 15 of pysyncobj).
 
     def _follow_members(self) -> None:
         self._raft_log.discard_replaced_members(self.commit_index)
-        if self._raft_log.members is not self._members:
+        self.decided_members = self._raft_log.decided_members
+        if self._raft_log.members is not self.members:
             self._set_members(self._raft_log.members)
 
     def _set_members(self, members: Members) -> None:
         """Pass new members to pysyncobj: voters as other nodes, learners as read-only ones, which never count."""
-        self._members = members
+        self.members = members
+        self.leads_alone = self.is_leader and members.node_ids == (self._node_id,)
         others = [node_id for node_id in members.node_ids if node_id != self._node_id]
         voters = {self._peer(node_id) for node_id in others if members.is_voter(node_id)}
         learners = {self._peer(node_id) for node_id in others if not members.is_voter(node_id)}
@@ -607,6 +665,7 @@ class RaftCore(PatchedSyncObj):
             self._windows.pop(gone, None)
             self._blocked_peers.discard(gone)
             self._SyncObj__raftMatchIndex.pop(gone, None)
+            self._SyncObj__lastResponseTime.pop(gone, None)
         self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = voters, learners
         for node in voters | learners if self.is_leader else ():
             if node not in self._SyncObj__raftMatchIndex:
@@ -621,29 +680,29 @@ class RaftCore(PatchedSyncObj):
 
     # Flow control, which pysyncobj lacks.
 
-    def _on_entries_sent(self, node: Node, message: RaftMessage) -> None:
+    def _on_entries_sent(self, node: Peer, message: RaftMessage) -> None:
         """Record a sent append_entries, and block the peer until the next step if its window is full.
 
         A peer that needs a snapshot is blocked too: pysyncobj would repeat that notice for as long as a heartbeat.
         """
-        window = self._windows.setdefault(node, SendWindow(probing=True))
-        window.last_sent_s = self._clock()
-        if message.append_entries.needs_snapshot:
+        window, body, now_s = self._windows[node], message.append_entries, self._clock()
+        window.last_sent_s = now_s
+        if body.needs_snapshot:
             self._block_peer(node)
-        if message.append_entries.entries:
-            window.sent(message.append_entries.entries[-1].index, message.ByteSize(), self._clock())
-            if window.is_full(self._clock()):
+        if body.entries:
+            window.sent(body.entries[-1].index, message.ByteSize(), now_s)
+            if window.is_full(now_s):
                 self._block_peer(node)
 
-    def _block_full_windows(self) -> None:
-        if self.is_leader:
-            for node, window in self._windows.items():
-                if window.is_full(self._clock()):
-                    self._block_peer(node)
-        else:
-            self._windows.clear()  # messages of an earlier leadership must not block the next one
+    def _block_full_windows(self) -> bool:
+        """On a leader: block the peers whose window is full, and return whether there are any."""
+        now_s = self._clock()
+        for node, window in self._windows.items() if self.is_leader else ():
+            if window.is_full(now_s):
+                self._block_peer(node)
+        return bool(self._blocked_peers)
 
-    def _block_peer(self, node: Node) -> None:
+    def _block_peer(self, node: Peer) -> None:
         """Mark a peer as disconnected until the step ends, so that pysyncobj stops sending to it."""
         if node in self._SyncObj__connectedNodes:
             self._SyncObj__connectedNodes.discard(node)
@@ -659,22 +718,22 @@ class RaftCore(PatchedSyncObj):
                 )
                 window.heartbeat_sent(beat.prev_index, self._clock())
                 beat.prev_term = self._raft_log.term_at(beat.prev_index)
-                beat.commit_index = min(self.commit_index, beat.prev_index)
-                self._outbox.append((node.id, RaftMessage(term=self.term, append_entries=beat)))
+                beat.commit_index = min(self._SyncObj__raftCommitIndex, beat.prev_index)
+                self._outbox.append((node.node_id, RaftMessage(term=self.term, append_entries=beat)))
 
-    def _heartbeat_index(self, node: Node) -> int:
+    def _heartbeat_index(self, node: Peer) -> int:
         """Return the last index that a peer is known to have: its newest acknowledged one, or the start of this log."""
-        return max(self._SyncObj__raftMatchIndex.get(node, 0), self._raft_log[0][1])
+        return max(self._SyncObj__raftMatchIndex.get(node, 0), self._raft_log.first_index)
 
     # Answers to append_entries.
 
-    def _update_send_window(self, peer: Node, reply: AppendReply, next_index: int, known_index: int) -> None:
+    def _update_send_window(self, peer: Peer, reply: AppendReply, next_index: int, known_index: int) -> None:
         """Update the send window after an answer.
 
         `next_index` and `known_index` are from before pysyncobj handled the answer: the next index to send, and the
         last one that the peer was known to have.
         """
-        window = self._windows.setdefault(peer, SendWindow(probing=True))
+        window = self._windows[peer]
         if not reply.success and not reply.reset:
             return  # it downloads a snapshot
         if not reply.success:
@@ -692,12 +751,12 @@ class RaftCore(PatchedSyncObj):
             # later entries were sent already: do not send them again
             self._SyncObj__raftNextIndex[peer] = next_index
 
-    def _refuse_entries(self, peer: Node, *, next_index: int, reset: bool) -> None:
+    def _refuse_entries(self, peer: Peer, *, next_index: int, reset: bool) -> None:
         """Refuse an append_entries that does not fit. With `reset`, the leader continues at `next_index`."""
         answer = {"type": "next_node_idx", "next_node_idx": next_index, "reset": reset, "success": False}
         self._send(peer, answer)
 
-    def _answer_needs_snapshot(self, peer: Node, reach_index: int) -> None:
+    def _answer_needs_snapshot(self, peer: Peer, reach_index: int) -> None:
         """Handle the notice that the leader can only send entries after `reach_index`.
 
         If the entries up to there are committed here, the leader can continue after them; otherwise a snapshot is
@@ -721,161 +780,8 @@ class RaftCore(PatchedSyncObj):
 
     def _start_round(self) -> None:
         """Start a round for waiting reads, whose append_entries confirm that this member still leads."""
-        if not (self.is_leader and self._rounds_of_term().is_asked and self.has_committed_in_term):
-            return
-        if self._rounds_of_term().begin(self.commit_index):
+        if self.has_committed_in_term and self._rounds.begin(self.commit_index):
             self._send_by(0.0)
-
-    def _rounds_of_term(self) -> ReadRounds:
-        if self._rounds_term != self.term:
-            self._rounds, self._rounds_term = ReadRounds(), self.term
-        return self._rounds
-
-    # The steady state: a fast path without pysyncobj. The leader sends new entries to followers that have all earlier
-    # ones, counts their answers and commits, and a follower appends and answers. Messages, state and random draws are
-    # the same as on the slow path, and tests/unit/consensus/test_steady_state.py compares both.
-    #
-    # A method returns False, without having changed anything, where more is needed: an election, another term, a gap, a
-    # conflict, a snapshot, a learner or a broken link. Then the slow path is taken.
-
-    def _receive_in_steady_state(self, peer_id: str, message: RaftMessage) -> bool:
-        """Handle an append_entries that continues this log, or a follower's successful answer."""
-        if not self._tuning.steady_state or message.term != self._SyncObj__raftCurrentTerm:
-            return False
-        if self._SyncObj__raftState == LEADER:
-            return message.HasField("append_reply") and self._handle_success(peer_id, message.append_reply)
-        return message.HasField("append_entries") and self._append_next(peer_id, message.append_entries)
-
-    def _append_next(self, peer_id: str, body: AppendEntries) -> bool:
-        leader, now_s = self._SyncObj__raftLeader, self._clock()
-        if leader is None or leader.id != peer_id:
-            return False
-        _, last_index, last_term = self._raft_log[-1]
-        follows = body.prev_index == last_index and body.prev_term == last_term and not body.needs_snapshot
-        if not follows or self._SyncObj__transferInProgress:
-            return False
-        self._last_leader_contact_s = now_s
-        self._SyncObj__raftElectionDeadline = now_s + self._election_timeout_s()
-        self._slowest_index = max(self._slowest_index, body.slowest_index)
-        for entry in body.entries:
-            self._raft_log.add(entry.data, entry.index, entry.term)
-            last_index = entry.index
-        self._SyncObj__raftCommitIndex = max(self._SyncObj__raftCommitIndex, min(body.commit_index, last_index))
-        reply = AppendReply(next_index=last_index + 1, success=True, round=body.round)
-        self._queue(peer_id, RaftMessage(term=self._SyncObj__raftCurrentTerm, append_reply=reply))
-        return True
-
-    def _handle_success(self, peer_id: str, reply: AppendReply) -> bool:
-        peer, index = self._peer(peer_id), reply.next_index - 1
-        window = self._windows.get(peer)
-        if not reply.success or window is None or window.probing:
-            return False
-        now_s = self._clock()
-        self._SyncObj__raftMatchIndex[peer] = index  # it never decreases
-        self._SyncObj__raftNextIndex[peer] = max(self._SyncObj__raftNextIndex[peer], index + 1)
-        self._SyncObj__lastResponseTime[peer] = now_s
-        self._rounds_of_term().on_answer(peer_id, reply.round)
-        window.acknowledged(index, now_s)
-        return True
-
-    def _election_timeout_s(self) -> float:
-        tuning = self._tuning
-        return tuning.election_min_s + (tuning.election_max_s - tuning.election_min_s) * self._rng.random()
-
-    def _step_in_steady_state(self, entry: bytes | None) -> bool:
-        """On a leader: commit, and send the new entry or a due heartbeat. On a follower: report committed entries."""
-        if not self._tuning.steady_state:
-            return False
-        if self._SyncObj__raftState == LEADER:
-            return self._lead_in_steady_state(entry)
-        return entry is None and self._follow_in_steady_state()
-
-    def _follow_in_steady_state(self) -> bool:
-        is_quiet = self._SyncObj__raftState == FOLLOWER and self._SyncObj__raftLeader in self._SyncObj__connectedNodes
-        if not is_quiet or self._SyncObj__raftElectionDeadline < self._clock():  # also if a pre-vote was won
-            return False
-        self._report_committed()
-        return True
-
-    def _lead_in_steady_state(self, entry: bytes | None) -> bool:
-        now_s, peers = self._clock(), self._SyncObj__otherNodes
-        last_index = self._raft_log.last_index
-        if not self._are_all_up_to_date(last_index, now_s):
-            return False
-        self._start_round()
-        decided_index = self._majority_index(peers)
-        is_due = now_s > self._SyncObj__newAppendEntriesTime
-        if decided_index > self._SyncObj__raftCommitIndex:
-            self._SyncObj__raftCommitIndex = decided_index
-            is_due = is_due or decided_index <= self.awaited_index
-            self._send_by(now_s + COMMIT_NOTICE_S)
-        self._report_committed()
-        if entry is not None:
-            self._raft_log.add(entry, last_index + 1, self._SyncObj__raftCurrentTerm)
-        if entry is not None or is_due:
-            self._send_next(last_index, entry, now_s)
-        return True
-
-    def _are_all_up_to_date(self, last_index: int, now_s: float) -> bool:
-        """Whether the fast path is possible for this leader.
-
-        An entry of its term must be committed, and all other members must be connected voters that answer and were sent
-        all entries.
-        """
-        peers, silent_s = self._SyncObj__otherNodes, now_s - self._tuning.election_max_s
-        if self._SyncObj__readonlyNodes or not peers <= self._SyncObj__connectedNodes:
-            return False
-        for peer in peers:
-            window = self._windows.get(peer)
-            if window is None or window.is_full(now_s):
-                return False
-            is_silent = self._SyncObj__lastResponseTime[peer] <= silent_s
-            if is_silent or self._SyncObj__raftNextIndex[peer] != last_index + 1:
-                return False
-        return self.has_committed_in_term
-
-    def _majority_index(self, peers: set[Node]) -> int:
-        """Return the last index that a majority of voters has on disk. `DurableMatchIndex` includes this leader."""
-        if not peers:
-            return self._durable_index()
-        held = sorted((self._SyncObj__raftMatchIndex[peer] for peer in peers), reverse=True)
-        return held[(len(peers) + 1) // 2 - 1]
-
-    def _report_committed(self) -> None:
-        """Report newly committed entries to the replica."""
-        first, last = self._SyncObj__raftLastApplied + 1, self._SyncObj__raftCommitIndex
-        if last < first:
-            return
-        self.committed += range(first, last + 1)
-        self._SyncObj__raftLastApplied = last
-        waiting = self._SyncObj__commandsWaitingCommit
-        for index in range(first, last + 1) if waiting else ():
-            waiting.pop(index, None)  # left by the slow path; no caller waits for them there
-
-    def _send_next(self, previous_index: int, entry: bytes | None, now_s: float) -> None:
-        """Send the same message to all peers, since they have the same log."""
-        self._SyncObj__newAppendEntriesTime = now_s + self._tuning.heartbeat_s
-        if not self._SyncObj__otherNodes:
-            return
-        term = self._SyncObj__raftCurrentTerm
-        body = AppendEntries(
-            prev_index=previous_index,
-            prev_term=self._raft_log.term_at(previous_index),
-            commit_index=self._SyncObj__raftCommitIndex,
-            slowest_index=self.slowest_index,
-            round=self.round,
-        )
-        if entry is not None:
-            body.entries.append(LogEntry(index=previous_index + 1, term=term, data=entry))
-        message = RaftMessage(term=term, append_entries=body)
-        size_bytes = message.ByteSize()
-        for peer in self._SyncObj__otherNodes:
-            window = self._windows[peer]
-            window.last_sent_s = now_s
-            if entry is not None:
-                window.sent(previous_index + 1, size_bytes, now_s)
-                self._SyncObj__raftNextIndex[peer] = previous_index + 2
-            self._outbox.append((peer.id, message))
 
 
 @dataclass(slots=True)
@@ -918,8 +824,6 @@ def _skip_committed_entries(message: RaftMessage, first_index: int, first_term: 
     request everything after its last entry again.
     """
     body = message.append_entries
-    if body.needs_snapshot or body.prev_index >= first_index:
-        return message
     rest = AppendEntries(
         prev_index=first_index,
         prev_term=first_term,

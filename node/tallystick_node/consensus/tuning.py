@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from tallystick_node.consensus.limits import APPEND_BATCH_BYTES, JOURNAL_KEPT_BYTES, JOURNAL_TAIL_ENTRIES, JUMP_WAIT_S
 
@@ -15,8 +14,6 @@ class Tuning:
     A follower waits between `election_min_s` and `election_max_s` after the last message of a leader before it starts
     an election. A node that received one within `election_min_s` gives no vote. A leader steps down if no majority has
     answered for `election_max_s`. An entry has at most half of `append_batch_bytes`, see `APPEND_BATCH_BYTES`.
-    `RAFT_STEADY_STATE=off` in the environment turns `steady_state` off: then pysyncobj does everything, which is
-    slower, for comparison.
     """
 
     heartbeat_s: float = 0.1
@@ -26,7 +23,6 @@ class Tuning:
     journal_tail_entries: int = JOURNAL_TAIL_ENTRIES
     journal_kept_bytes: int = JOURNAL_KEPT_BYTES
     clock_jump_wait_s: float = JUMP_WAIT_S
-    steady_state: bool = field(default_factory=lambda: os.environ.get("RAFT_STEADY_STATE") != "off")
 
     @property
     def max_entry_bytes(self) -> int:

@@ -50,7 +50,7 @@ def test_a_larger_command_is_refused_before_it_is_proposed() -> None:
 
 def test_an_entry_of_the_batch_size_is_what_pysyncobj_would_cut() -> None:
     """What the limits are against: it pickles the entry, and that is refused. They keep entries at half the size."""
-    member = Member(tuning=Tuning(append_batch_bytes=BATCH, steady_state=False))
+    member = Member(tuning=Tuning(append_batch_bytes=BATCH))
     member.lead()
     member.receive("b", accepted(1, 2))  # else it is probed, and sent nothing further
     member.settle()

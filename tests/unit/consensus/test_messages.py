@@ -256,7 +256,7 @@ def test_a_leader_whose_journal_begins_earlier_is_understood() -> None:
 
 
 def test_an_answer_does_not_point_below_what_the_leader_may_have_let_go_of() -> None:
-    """Taken out by `RaftCore._handle_in_pysyncobj` taking `slowest_index` after the answer."""
+    """Taken out by `RaftCore._receive_entries` taking `slowest_index` after the answer."""
     member = Member()
     member.receive("b", append(1, (1, 0), [(index, 1) for index in range(2, 50)]))
     member.settle()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage, TimeoutNow, VoteReply
@@ -159,10 +157,9 @@ def test_a_leader_has_a_lease_again_in_a_term_after_its_transfer() -> None:
     assert first.replica.may_read_alone
 
 
-@pytest.mark.parametrize("steady_state", [True, False])
 @pytest.mark.parametrize("forgets_leader", ["link breaks", "newer term", "restart"])
-def test_a_follower_gives_no_vote_during_the_pause_whatever_its_settings(forgets_leader, steady_state) -> None:
-    member = Member(tuning=replace(FASTEST, steady_state=steady_state))
+def test_a_follower_gives_no_vote_during_the_pause_whatever_its_settings(forgets_leader) -> None:
+    member = Member(tuning=FASTEST)
     for _ in range(2):
         member.clock.now_s += VOTE_PAUSE_S
         member.receive("b", append(1, (1, 0)))

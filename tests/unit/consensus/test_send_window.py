@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from tallystick_node.consensus import send_window
@@ -11,11 +9,10 @@ from tallystick_node.consensus.send_window import SendWindow
 from tests.unit.consensus.helpers import TUNING, Group
 
 
-@pytest.mark.parametrize("steady_state", [True, False])
 @pytest.mark.parametrize("is_probed", [True, False], ids=["probed", "full window"])
-def test_a_follower_catches_up_within_a_few_heartbeats(monkeypatch, is_probed, steady_state):
+def test_a_follower_catches_up_within_a_few_heartbeats(monkeypatch, is_probed):
     monkeypatch.setattr(send_window, "SEND_WINDOW_BYTES", 500)
-    group = Group(tuning=replace(TUNING, steady_state=steady_state))
+    group = Group()
     leader = group.elect()
     follower = next(member for member in group.members.values() if member is not leader)
     group.cut.add(follower.replica.node_id)

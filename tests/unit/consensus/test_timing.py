@@ -183,10 +183,10 @@ def test_a_grant_that_cannot_be_used_is_void() -> None:
 
 def test_a_step_that_lasts_long_leaves_no_command_behind() -> None:
     """pysyncobj takes commands for a heartbeat's time only; one left there could be proposed twice, or after its caller
-    was told that it was not. Taken out by `RaftCore._drop_late_commands`."""
-    group = Group("a", tuning=replace(TUNING, steady_state=False))  # The fast path has no such queue.
-    member = group.members["a"]
-    group.wait(2.0)
+    was told that it was not. Taken out by `RaftCore._drop_late_command`."""
+    group = Group(tuning=replace(TUNING, election_min_s=10.0, election_max_s=20.0))  # It still leads afterwards.
+    member = group.elect()
+    group.wait(0.2)
     member.replica.propose(b"p" * 16, b"x")
     member.replica.propose(b"q" * 16, b"y")
 
