@@ -18,7 +18,9 @@ import logging
 import math
 import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from tallystick.peer.v1.peer_pb2 import Clocks, RaftMessage
 from tallystick_node.consensus.limits import (
@@ -45,7 +47,7 @@ _ROUNDING_S: Final = 0.002
 """Messages have whole milliseconds, so a follower can seem to be this far ahead of its leader."""
 
 
-class Reading(NamedTuple):
+class Reading(Struct, frozen=True):
     """Clock readings in the answer of another voter.
 
     Attributes:
@@ -95,7 +97,7 @@ class ClusterTime:
 
     def __init__(self, jump_wait_s: float = JUMP_WAIT_S) -> None:
         self._jump_wait_s = jump_wait_s
-        self._offset_s: float | None = None
+        self.offset_s: float | None = None
         """Cluster time minus this node's monotonic clock, or None if unknown."""
         self._adjusted_s = 0.0
         self._waits_until_s = -math.inf
@@ -103,7 +105,7 @@ class ClusterTime:
 
     def at(self, now_s: float) -> float | None:
         """Return cluster time, or None if unknown."""
-        return None if self._offset_s is None else now_s + self._offset_s
+        return None if self.offset_s is None else now_s + self.offset_s
 
     def waits_s(self, now_s: float) -> float:
         """Return the remaining pause of removal by age."""
@@ -116,15 +118,15 @@ class ClusterTime:
         cluster time is set back only slowly.
         """
         offset_s = leader_s - now_s
-        if self._offset_s is not None and abs(offset_s - self._offset_s) <= CLOCKS_AGREE_S:
-            offset_s = max(offset_s, self._offset_s - SLEW * (now_s - self._adjusted_s))
-        self._offset_s, self._adjusted_s = offset_s, now_s
+        if self.offset_s is not None and abs(offset_s - self.offset_s) <= CLOCKS_AGREE_S:
+            offset_s = max(offset_s, self.offset_s - SLEW * (now_s - self._adjusted_s))
+        self.offset_s, self._adjusted_s = offset_s, now_s
         self._waits_until_s = now_s + waits_s
         self.is_disputed = False
 
     def is_contradicted(self, reading: Reading) -> bool:
         """Return whether a voter's clocks suggest that this node's monotonic clock has stood still."""
-        offset_s = self._offset_s
+        offset_s = self.offset_s
         return offset_s is not None and (
             reading.least_offset_s > offset_s + _ROUNDING_S
             or reading.wall_s - reading.received_s > offset_s + CLOCKS_AGREE_S
@@ -143,8 +145,8 @@ class ClusterTime:
         agreed = agreed_offset(offsets, voters)
         self.is_disputed = agreed is None and 2 * len(offsets) > voters
         counted = [reading.cluster_s - reading.middle_s for reading in usable if reading.cluster_s is not None]
-        if self._offset_s is None and counted:  # this node has just started, and the others know the time
-            self._offset_s, self._adjusted_s = max(counted), now_s
+        if self.offset_s is None and counted:  # this node has just started, and the others know the time
+            self.offset_s, self._adjusted_s = max(counted), now_s
             self._wait(now_s, max(reading.waits_s for reading in usable))
         recent = [reading.least_offset_s for reading in readings if now_s - reading.received_s <= READING_AGE_S]
         self._catch_up(recent, agreed, offsets)
@@ -159,18 +161,18 @@ class ClusterTime:
         So a follower whose monotonic clock runs fast cannot take the cluster with it. One that is far ahead has missed
         a jump, and doesn't count.
         """
-        if self._offset_s is None:
+        if self.offset_s is None:
             return
-        far_s = (self._offset_s if agreed is None else agreed) + CLOCKS_AGREE_S
+        far_s = (self.offset_s if agreed is None else agreed) + CLOCKS_AGREE_S
         latest_s = max((each for each in counted if each <= far_s), default=-math.inf)
         if agreed is not None:
             latest_s = min(latest_s, max(each for each in walls if each <= far_s))
-        if latest_s > self._offset_s + _ROUNDING_S:
-            self._offset_s = latest_s
+        if latest_s > self.offset_s + _ROUNDING_S:
+            self.offset_s = latest_s
 
     def _approach(self, now_s: float, agreed: float, counted: Sequence[float]) -> None:
         """Move cluster time slowly towards the agreed clocks, or at once after a jump."""
-        offset_s = agreed if self._offset_s is None else self._offset_s
+        offset_s = agreed if self.offset_s is None else self.offset_s
         if abs(offset_s - agreed) > CLOCKS_AGREE_S:
             # If the cluster time of others fits the clocks, this node was suspended, or its last message was late.
             offset_s = min(counted, key=lambda other: abs(other - agreed), default=offset_s)
@@ -178,7 +180,7 @@ class ClusterTime:
             offset_s = agreed
             self._wait(now_s, self._jump_wait_s)
         most_s = SLEW * max(0.0, now_s - self._adjusted_s)
-        self._offset_s = offset_s + min(max(agreed - offset_s, -most_s), most_s)
+        self.offset_s = offset_s + min(max(agreed - offset_s, -most_s), most_s)
         self._adjusted_s = now_s
 
     def _wait(self, now_s: float, seconds: float) -> None:
@@ -267,7 +269,7 @@ class ClusterClock:
     @property
     def is_known(self) -> bool:
         """Whether cluster time is known."""
-        return self._time.at(self._steady_s()) is not None
+        return self._time.offset_s is not None
 
     @property
     def may_begin(self) -> bool:
@@ -282,26 +284,26 @@ class ClusterClock:
     def stamp(self, message: RaftMessage) -> None:
         """Add this node's clock readings to an append_entries, or to the answer to one."""
         if message.HasField("append_entries"):
-            message.append_entries.clocks.CopyFrom(self.leader_clocks())
+            self.stamp_as_leader(message.append_entries.clocks)
         elif message.HasField("append_reply"):
-            message.append_reply.clocks.CopyFrom(self._clocks(self._answers_ms))
+            self._read_into(message.append_reply.clocks, self._steady_s(), self._answers_ms)
 
-    def leader_clocks(self) -> Clocks:
-        """On a leader: return the clock readings for a follower."""
-        clocks = self._clocks(self._steady_ms())
+    def stamp_as_leader(self, clocks: Clocks) -> None:
+        """Fill in the clock readings of a message to a follower."""
+        now_s = self._steady_s()
+        self._read_into(clocks, now_s, max(1, int(now_s * 1000)))  # 0 stands for no reading
         if not self._has_compared:
             clocks.cluster_unix_ms = 0
-        return clocks
 
     def follow(self, message: RaftMessage) -> None:
         """Take cluster time from an append_entries of the current leader."""
-        entries = message.append_entries
+        clocks = message.append_entries.clocks
         self._readings.clear()  # the monotonic clock may stop before this node leads again, and they would look recent
         self._has_compared = False
         self._leads_since_s = None
-        self._answers_ms = entries.clocks.sent_ms
-        if entries.clocks.cluster_unix_ms:
-            cluster_s, waits_s = entries.clocks.cluster_unix_ms / 1000, entries.clocks.removal_waits_ms / 1000
+        self._answers_ms = clocks.sent_ms
+        if clocks.cluster_unix_ms:
+            cluster_s, waits_s = clocks.cluster_unix_ms / 1000, clocks.removal_waits_ms / 1000
             self._time.follow(self._steady_s(), cluster_s, waits_s)
 
     def on_confirmed(self, clocks: Clocks) -> None:
@@ -329,7 +331,7 @@ class ClusterClock:
         now_s = self._steady_s()
         if self._leads_since_s is None:
             self._leads_since_s = now_s
-        if self.is_known and self._has_compared and now_s - self._compared_s < _COMPARE_EVERY_S:
+        if self._has_compared and now_s - self._compared_s < _COMPARE_EVERY_S and self.is_known:
             return
         self._compared_s = now_s
         self._readings = {voter: reading for voter, reading in self._readings.items() if voter in voter_ids}
@@ -337,18 +339,12 @@ class ClusterClock:
         self._has_compared = self._has_compared or 2 * (1 + len(self._readings)) > len(voter_ids)
         self._time.lead(now_s, self._wall_ms() / 1000, self._readings.values(), len(voter_ids))
 
-    def _clocks(self, sent_ms: int) -> Clocks:
-        now_s = self._steady_s()
+    def _read_into(self, clocks: Clocks, now_s: float, sent_ms: int) -> None:
         cluster_s = self._time.at(now_s)
-        return Clocks(
-            cluster_unix_ms=0 if cluster_s is None else max(0, round(cluster_s * 1000)),
-            wall_unix_ms=max(0, self._wall_ms()),
-            removal_waits_ms=round(self._time.waits_s(now_s) * 1000),
-            sent_ms=sent_ms,
-        )
-
-    def _steady_ms(self) -> int:
-        return max(1, int(self._steady_s() * 1000))  # 0 stands for no reading
+        clocks.cluster_unix_ms = 0 if cluster_s is None else max(0, round(cluster_s * 1000))
+        clocks.wall_unix_ms = max(0, self._wall_ms())
+        clocks.removal_waits_ms = round(self._time.waits_s(now_s) * 1000)
+        clocks.sent_ms = sent_ms
 
 
 def _duration(seconds: float) -> str:

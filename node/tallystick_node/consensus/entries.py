@@ -7,9 +7,10 @@ format stops the node, since skipping the entry would make replicas differ.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import Final
 
 from google.protobuf.message import DecodeError
+from msgspec import Struct
 
 from tallystick.log.v1 import log_pb2
 from tallystick_node.consensus.members import Members, from_proto
@@ -29,7 +30,7 @@ class UnreadableEntryError(Exception):
     """An entry is damaged or of a newer version, so the node cannot apply it."""
 
 
-class DecodedEntry(NamedTuple):
+class DecodedEntry(Struct, frozen=True):
     """Content of an entry.
 
     Attributes:
@@ -43,8 +44,10 @@ class DecodedEntry(NamedTuple):
 
 def encode_commands(proposals: Iterable[tuple[bytes, bytes]]) -> bytes:
     """Encode an entry of (id, command) pairs."""
-    logged = [log_pb2.Proposal(id=proposal_id, command=command) for proposal_id, command in proposals]
-    return _COMMANDS + log_pb2.Entry(format=ENTRY_FORMAT, proposals=logged).SerializeToString()
+    entry = log_pb2.Entry(format=ENTRY_FORMAT)
+    for proposal_id, command in proposals:
+        entry.proposals.add(id=proposal_id, command=command)
+    return _COMMANDS + entry.SerializeToString()
 
 
 def encode_members_entry(proposal_id: bytes, members: Members) -> bytes:
@@ -83,5 +86,5 @@ def decode_entry(data: bytes) -> DecodedEntry:
     expected = ENTRY_FORMAT if kind == _COMMANDS else MEMBERS_FORMAT
     if entry.format != expected:
         raise UnreadableEntryError(f"a log entry has format {entry.format}, but this node reads {expected}: upgrade it")
-    proposals = tuple((proposal.id, proposal.command) for proposal in entry.proposals)
+    proposals = tuple([(proposal.id, proposal.command) for proposal in entry.proposals])
     return DecodedEntry(proposals, from_proto(entry.members) if kind == _MEMBERS else None)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.consensus.members import Members
 
 
-@dataclass(frozen=True, slots=True)
-class CommittedEntry:
+class CommittedEntry(Struct, frozen=True):
     """An entry that a majority has on disk.
 
     Attributes:

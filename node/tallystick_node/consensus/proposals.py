@@ -14,7 +14,8 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import Forward, ForwardedProposal, MemberChange, RaftMessage
@@ -29,8 +30,7 @@ _OVERHEAD_BYTES = 32
 """Size of a proposal's id and lengths in an entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class Proposal:
+class Proposal(Struct, frozen=True):
     """A command, or a change of the members, on its way into the log.
 
     Attributes:
@@ -53,15 +53,13 @@ class Proposal:
         return len(self.command) + _OVERHEAD_BYTES
 
 
-@dataclass(frozen=True, slots=True)
-class Applied[Result]:
+class Applied[Result](Struct, frozen=True):
     """The command was committed and applied on this node."""
 
     result: Result
 
 
-@dataclass(frozen=True, slots=True)
-class Refused:
+class Refused(Struct, frozen=True):
     """The command did not get into the log, and never will."""
 
     reason: Reason
@@ -73,8 +71,7 @@ class Undecided(enum.Enum):
     UNDECIDED = enum.auto()
 
 
-@dataclass(slots=True)
-class _LocalProposal:
+class _LocalProposal(Struct):
     """A proposal of a caller of this node."""
 
     size_bytes: int
@@ -83,24 +80,23 @@ class _LocalProposal:
 
 
 class Proposals:
-    """Queue of proposals, with the sizes and states of those from this node's callers."""
+    """Queue of proposals, with the sizes and states of those from this node's callers.
+
+    Attributes:
+        queued_bytes: size of the queue, which is 0 only if it is empty.
+    """
 
     def __init__(self, max_entry_bytes: int) -> None:
         self._max_entry_bytes = max_entry_bytes
         self._queue: deque[Proposal] = deque()
         self._local: dict[bytes, _LocalProposal] = {}
         self._local_bytes = 0
-        self._queued_bytes = 0
+        self.queued_bytes = 0
         self._abandoned = 0
         """Number of queued proposals without a caller, which are skipped, or removed when they are many."""
 
     def __len__(self) -> int:
         return len(self._queue)
-
-    @property
-    def queued_bytes(self) -> int:
-        """Size of the queue."""
-        return self._queued_bytes
 
     @property
     def has_callers(self) -> bool:
@@ -111,12 +107,13 @@ class Proposals:
         """Queue a proposal. Return False if too many wait."""
         size_bytes = proposal.size_bytes
         waiting = len(self._local) + len(self._queue)
-        if waiting >= MAX_PENDING_PROPOSALS or self._local_bytes + self._queued_bytes + size_bytes > MAX_PENDING_BYTES:
+        if waiting >= MAX_PENDING_PROPOSALS or self._local_bytes + self.queued_bytes + size_bytes > MAX_PENDING_BYTES:
             return False
         if proposal.peer_id is None:
             self._local[proposal.id] = _LocalProposal(size_bytes)
             self._local_bytes += size_bytes
-        self._push(proposal)
+        self._queue.append(proposal)
+        self.queued_bytes += size_bytes
         return True
 
     def pop_batch(self, term: int) -> list[Proposal]:
@@ -124,17 +121,20 @@ class Proposals:
         batch: list[Proposal] = []
         size_bytes = 0
         while self._queue and len(batch) < MAX_ENTRY_PROPOSALS:
-            size_bytes += self._queue[0].size_bytes
-            is_alone = self._queue[0].change is not None or (batch and batch[-1].change is not None)
-            if batch and (is_alone or size_bytes > self._max_entry_bytes):
+            proposal = self._queue[0]
+            own, added_bytes = self._local.get(proposal.id), proposal.size_bytes
+            is_alone = proposal.change is not None or (batch and batch[-1].change is not None)
+            if batch and (is_alone or size_bytes + added_bytes > self._max_entry_bytes):
                 break
-            proposal = self._pop()
-            if proposal.peer_id is None and proposal.id not in self._local:
-                size_bytes -= proposal.size_bytes
+            self._queue.popleft()
+            self.queued_bytes -= added_bytes
+            if own is None and proposal.peer_id is None:
                 self._abandoned -= 1
-            else:
-                batch.append(proposal)
-        self._mark_sent(batch, term)
+                continue
+            if own is not None:
+                own.sent_in_term = term
+            batch.append(proposal)
+            size_bytes += added_bytes
         return batch
 
     def forward(self, term: int) -> RaftMessage:
@@ -169,7 +169,7 @@ class Proposals:
             if own is not None:
                 own.sent_in_term = None
             self._queue.appendleft(proposal)
-            self._queued_bytes += proposal.size_bytes
+            self.queued_bytes += proposal.size_bytes
 
     def pop_forwarded(self) -> list[Proposal]:
         """Remove and return the forwarded proposals that are still queued, because this node no longer leads."""
@@ -183,21 +183,18 @@ class Proposals:
         own = self._local.get(proposal_id)
         return own is not None and own.sent_in_term is None
 
-    def discard(self, proposal_id: bytes) -> None:
-        """Remove a local proposal that has its outcome, or whose caller stopped waiting."""
+    def discard(self, proposal_id: bytes) -> bool:
+        """Remove a proposal that has its outcome, or whose caller stopped waiting. Return whether it was local."""
         own = self._local.pop(proposal_id, None)
         if own is None:
-            return
+            return False
         self._local_bytes -= own.size_bytes
         if own.sent_in_term is None:
             self._abandoned += 1
             if 2 * self._abandoned > len(self._queue):
                 self._keep_queued(queued for queued in self._queue if queued.peer_id or queued.id in self._local)
                 self._abandoned = 0
-
-    def is_own(self, proposal_id: bytes) -> bool:
-        """Whether a caller of this node waits for this proposal."""
-        return proposal_id in self._local
+        return True
 
     def sent_before(self, term: int) -> list[bytes]:
         """Return the ids of local proposals that were sent in an older term."""
@@ -213,19 +210,4 @@ class Proposals:
 
     def _keep_queued(self, kept: Iterable[Proposal]) -> None:
         self._queue = deque(kept)
-        self._queued_bytes = sum(proposal.size_bytes for proposal in self._queue)
-
-    def _mark_sent(self, batch: Iterable[Proposal], term: int) -> None:
-        for proposal in batch:
-            own = self._local.get(proposal.id)
-            if own is not None:
-                own.sent_in_term = term
-
-    def _push(self, proposal: Proposal) -> None:
-        self._queue.append(proposal)
-        self._queued_bytes += proposal.size_bytes
-
-    def _pop(self) -> Proposal:
-        proposal = self._queue.popleft()
-        self._queued_bytes -= proposal.size_bytes
-        return proposal
+        self.queued_bytes = sum(proposal.size_bytes for proposal in self._queue)

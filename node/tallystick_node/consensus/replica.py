@@ -21,7 +21,9 @@ import random
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import (
@@ -69,7 +71,7 @@ _NO_PROPOSAL: Final = bytes(16)
 """Replaces the proposal id of an entry that no caller waits for."""
 
 
-class StepOutput(NamedTuple):
+class StepOutput(Struct, frozen=True):
     """Messages to send at once, and data to sync, after a step."""
 
     send_now: AddressedMessages
@@ -145,6 +147,7 @@ class Replica[Result]:
         self._tuning = tuning
         self._proposals = Proposals(tuning.max_entry_bytes)
         self._led_in_term = 0
+        self._followed_role_changes = 0
         self._clock = clock
         self._apply_due_s = 0.0
         self._proposed_index = 0
@@ -176,37 +179,32 @@ class Replica[Result]:
 
     def step(self) -> StepOutput:
         """Handle the queued messages and proposals, and advance Raft."""
+        raft = self.raft
         while self._inbox:
-            peer_id, message = self._inbox.popleft()
-            self._handle(peer_id, message)
+            self._handle(*self._inbox.popleft())
         self._inbox_bytes = 0
-        if self._time is not None and self.raft.is_leader:
-            self._time.lead(self.node_id, self.raft.members.voter_ids)
-        if len(self._proposals) and not self.raft.is_leader and (leader_id := self._reachable_leader) is not None:
-            self._deferred.append((leader_id, self._proposals.forward(self.raft.term)))
-        self._request_read()
-        self._continue_transfer()
-        is_raised = self._raise_version()
-        batch = self._take_batch() if len(self._proposals) and not is_raised and self._may_propose() else []
-        self.raft.step()
-        if self.raft.refused:
-            self.raft.refused = 0
-            self._proposals.put_back(batch)
-        elif batch:
-            self._proposed_index, self._proposed_s = self._journal.last_index, self._clock()
-            self._proposed_count = len(batch)
-        self._follow_leadership()
-        self._answer_reads()
-        self._collect_committed()
-        self._exchange_digests()
+        if self._proposals.queued_bytes and not raft.is_leader and (leader_id := self._reachable_leader) is not None:
+            self._deferred.append((leader_id, self._proposals.forward(raft.term)))
+        if self._read.is_waiting:
+            self._request_read()
+        if self._transfer is not None:
+            self._continue_transfer(self._transfer)
+        if raft.is_leader:
+            self._lead()
+        else:
+            raft.step()
+        if raft.role_changes != self._followed_role_changes:
+            self._follow_leadership()
+        self._collect_results()
+        if self._digests.is_busy or (raft.is_leader and self._clock() >= self._digests.next_s):
+            self._exchange_digests()
         return StepOutput(self._sort_messages(), self._journal.take_flush())
 
     def commit_synced(self) -> None:
         """On the only member of a cluster: commit what was synced since the last step, which saves a whole cycle."""
-        if self.leads_alone:
+        if self.raft.leads_alone:
             self.raft.step()
-            self._answer_reads()
-            self._collect_committed()
+            self._collect_results()
 
     def apply(self) -> None:
         """Apply the next committed entries that are synced here. `has_work` says whether more can be applied.
@@ -223,7 +221,7 @@ class Replica[Result]:
             CommittedEntry(
                 entry.index,
                 entry.term,
-                tuple(command for _, command in held.proposals),
+                tuple([command for _, command in held.proposals]),
                 None if held.members is None else held.members.encode(),
             )
             for entry, held in zip(entries, decoded, strict=True)
@@ -233,8 +231,7 @@ class Replica[Result]:
             self._to_apply.popleft()
         for held, entry_results in zip(decoded, results, strict=True):
             for (proposal_id, _), result in zip(held.proposals, entry_results, strict=True):
-                if self._proposals.is_own(proposal_id):
-                    self._add_outcome(proposal_id, Applied(result))
+                self._add_outcome(proposal_id, Applied(result))
 
     def pop_deferred_messages(self) -> AddressedMessages:
         """Return the messages of the last step that must not leave before its flush is synced."""
@@ -394,32 +391,33 @@ class Replica[Result]:
     @property
     def wanted_index(self) -> int:
         """Index that a snapshot must reach before this member can continue, or 0 if it needs none."""
-        return max(self.raft.wanted_index, self._journal.base_index if self.is_behind else 0)
+        return max(self.raft.wanted_index, self._journal.base_index if self.raft.is_behind else 0)
 
     @property
     def has_work(self) -> bool:
         """Whether the next step can do something without waiting."""
-        if self._inbox or self._apply_is_due() or self.raft.has_more_to_apply:
+        if self._inbox or (self._to_apply and self._apply_is_due()) or self.raft.has_more_to_apply:
             return True
-        if not len(self._proposals):
+        if not self._proposals.queued_bytes:
             return False
         return self._may_propose() if self.raft.is_leader else self._reachable_leader is not None
 
     @property
-    def leads_alone(self) -> bool:
-        """Whether this member leads a cluster of one."""
-        return self.raft.is_leader and self.members.node_ids == (self.node_id,)
+    def has_entries_to_apply(self) -> bool:
+        """Whether committed entries wait for `apply`."""
+        return bool(self._to_apply)
 
     @property
     def next_deadline_s(self) -> float:
         """Time of the next step if nothing happens before, on the clock of this replica."""
-        raft_s = self.raft.next_deadline_s
-        if raft_s > 0 and self.leads_alone:  # it has no heartbeats to send
-            raft_s = math.inf
-        due_s = min(raft_s, self._read.retry_s if self._reachable_leader else math.inf)
-        if self._to_apply and not self.is_behind:
+        due_s = self.raft.next_deadline_s
+        if due_s > 0 and self.raft.leads_alone:  # it has no heartbeats to send
+            due_s = math.inf
+        if self._read.is_waiting and self._reachable_leader:
+            due_s = min(due_s, self._read.retry_s)
+        if self._to_apply and not self.raft.is_behind:
             due_s = min(due_s, self._apply_due_s)
-        if len(self._proposals) and self.raft.is_leader and self._transfer is None:
+        if self._proposals.queued_bytes and self.raft.is_leader and self._transfer is None:
             due_s = min(due_s, self._proposed_s + GATHER_S)
         return due_s
 
@@ -518,32 +516,33 @@ class Replica[Result]:
     # Messages.
 
     def _handle(self, peer_id: str, message: RaftMessage) -> None:
-        if message.HasField("forward"):
+        kind = message.WhichOneof("body")
+        if kind == "forward":
             self._queue_forwarded(peer_id, message.forward)
-        elif message.HasField("forward_refused"):
+        elif kind == "forward_refused":
             is_known = message.forward_refused.reason in Reason.__members__
             reason = Reason(message.forward_refused.reason) if is_known else Reason.NO_LEADER
             for proposal_id in message.forward_refused.ids:
                 self._add_outcome(proposal_id, Refused(reason))
-        elif message.HasField("read_request"):
+        elif kind == "read_request":
             if self.raft.is_leader:
                 self.raft.ask_read(peer_id, message.read_request.number)
-        elif message.HasField("read_reply"):
+        elif kind == "read_reply":
             reply = message.read_reply
             if self._read.on_answer(reply.number, reply.index) and self._time is not None:
                 self._time.on_confirmed(reply.clocks)
-        elif message.HasField("state_digest"):
+        elif kind == "state_digest":
             self._digests.on_report(peer_id, message.state_digest, self.raft.members)
-        elif message.WhichOneof("body") is not None:  # None: a message kind of a newer version, to be ignored
+        elif kind is not None:  # None: a message kind of a newer version, to be ignored
             self.raft.receive(peer_id, message)
-            self._store_clocks(peer_id, message)
+            self._store_clocks(peer_id, message, kind)
 
-    def _store_clocks(self, peer_id: str, message: RaftMessage) -> None:
+    def _store_clocks(self, peer_id: str, message: RaftMessage, kind: str) -> None:
         if self._time is None or message.term != self.raft.term:
             return
-        if message.HasField("append_entries") and peer_id == self.raft.leader_id:
+        if kind == "append_entries" and peer_id == self.raft.leader_id:
             self._time.follow(message)
-        elif message.HasField("append_reply") and self.raft.is_leader:
+        elif kind == "append_reply" and self.raft.is_leader:
             self._time.on_answer(peer_id, message)
 
     def _sort_messages(self) -> AddressedMessages:
@@ -571,6 +570,22 @@ class Replica[Result]:
             self._deferred += [(node_id, message) for node_id in members.node_ids if node_id in to - {self.node_id}]
 
     # Proposals on the leader.
+
+    def _lead(self) -> None:
+        """Advance Raft on a leader, with a higher version or the next batch of proposals if either is due."""
+        raft, batch = self.raft, []
+        if self._time is not None:
+            self._time.lead(self.node_id, raft.members.voter_ids)
+        is_raised = raft.members.version < NEWEST_VERSION and self._raise_version()
+        if self._proposals.queued_bytes and not is_raised and self._may_propose():
+            batch = self._take_batch()
+        raft.step()
+        if raft.refused:
+            raft.refused = 0
+            self._proposals.put_back(batch)
+        elif batch:
+            self._proposed_index, self._proposed_s = self._journal.last_index, self._clock()
+            self._proposed_count = len(batch)
 
     def _queue_forwarded(self, peer_id: str, forward: Forward) -> None:
         refused = self._proposals.admit_forwarded(
@@ -601,7 +616,9 @@ class Replica[Result]:
         if self._time is not None and not (self.raft.has_committed_in_term and self._time.may_begin):
             return False  # commands carry a time, which can be checked only with the clocks of a majority
         is_in_flight = self._proposed_index > self.raft.commit_index
-        if not is_in_flight and (self._proposed_count + len(self._proposals) <= ALONE_PROPOSALS or self.leads_alone):
+        if not is_in_flight and (
+            self._proposed_count + len(self._proposals) <= ALONE_PROPOSALS or self.raft.leads_alone
+        ):
             return True
         waited_s = self._clock() - self._proposed_s
         return waited_s >= GATHER_S or self._proposals.queued_bytes >= GATHER_BYTES
@@ -617,16 +634,16 @@ class Replica[Result]:
                 self._refuse(batch[0], entry)
                 return []
         else:
-            entry = encode_commands((proposal.id, proposal.command) for proposal in batch)
+            entry = encode_commands([(proposal.id, proposal.command) for proposal in batch])
         self.raft.propose(entry)
-        if any(proposal.peer_id is not None for proposal in batch):
+        if {proposal.peer_id for proposal in batch} != {None}:
             self.raft.awaited_index = self._journal.last_index + 1
         return batch
 
     def _raise_version(self) -> bool:
         """On a leader: propose a higher cluster version if all members read it. Return whether one was proposed."""
         raft = self.raft
-        if self._peer_versions is None or not raft.is_leader or raft.members.version >= NEWEST_VERSION:
+        if self._peer_versions is None:
             return False
         informed = (node_id for node_id, index in raft.match_indexes.items() if index >= raft.members_index)
         view = VersionView(
@@ -677,10 +694,8 @@ class Replica[Result]:
             return members
         return encode_members_entry(proposal_id, members)
 
-    def _continue_transfer(self) -> None:
-        transfer, now_s = self._transfer, self._clock()
-        if transfer is None:
-            return
+    def _continue_transfer(self, transfer: _LeadershipTransfer) -> None:
+        now_s = self._clock()
         if not self.raft.is_leader or now_s >= transfer.deadline_s:
             self._transfer = None
             return
@@ -707,6 +722,7 @@ class Replica[Result]:
 
         Forwarded ones that are still queued are refused, and local ones that were sent are undecided.
         """
+        self._followed_role_changes = self.raft.role_changes
         if self.raft.is_leader:
             self._led_in_term = self.raft.term
             return
@@ -718,8 +734,7 @@ class Replica[Result]:
             self._add_outcome(proposal_id, Undecided.UNDECIDED)
 
     def _add_outcome(self, proposal_id: bytes, outcome: Outcome[Result]) -> None:
-        if self._proposals.is_own(proposal_id):
-            self._proposals.discard(proposal_id)
+        if self._proposals.discard(proposal_id):
             self._outcomes.append((proposal_id, outcome))
 
     # Linearizable reads.
@@ -730,8 +745,6 @@ class Replica[Result]:
         return self._lease if is_only_leader else None
 
     def _request_read(self) -> None:
-        if not self._read.is_waiting:
-            return
         leader_id = self.node_id if self.raft.is_leader else self._reachable_leader
         if leader_id is None or not self._read.should_ask_leader(leader_id, self.raft.term, self._clock()):
             return
@@ -751,21 +764,26 @@ class Replica[Result]:
             else:
                 reply = ReadReply(number=read.number, index=read.index)
                 if self._time is not None:
-                    reply.clocks.CopyFrom(self._time.leader_clocks())
+                    self._time.stamp_as_leader(reply.clocks)
                 self._deferred.append((read.node_id, RaftMessage(term=self.raft.term, read_reply=reply)))
         self.raft.reads.clear()
 
     # Committed entries.
 
-    def _collect_committed(self) -> None:
-        if self.raft.committed and not self._to_apply:
-            self._apply_due_s = self._clock() + FOLLOWER_APPLY_S
-        self._to_apply.extend(self.raft.committed)
-        self.raft.committed.clear()
+    def _collect_results(self) -> None:
+        """Take the reads that Raft has confirmed, and the entries that it has committed."""
+        raft = self.raft
+        if raft.reads:
+            self._answer_reads()
+        if raft.committed:
+            if not self._to_apply:
+                self._apply_due_s = self._clock() + FOLLOWER_APPLY_S
+            self._to_apply.extend(raft.committed)
+            raft.committed.clear()
 
     def _apply_is_due(self) -> bool:
         """Whether to apply entries now. A follower without waiting callers collects a few for one transaction."""
-        if not self._to_apply or self._to_apply[0] > self._journal.durable_index or self.is_behind:
+        if not self._to_apply or self._to_apply[0] > self._journal.durable_index or self.raft.is_behind:
             return False
         is_awaited = self.raft.is_leader or self._proposals.has_callers or self._read.is_waiting
         is_awaited = is_awaited or self.raft.lost_index > 0

@@ -84,6 +84,11 @@ class DigestExchange:
     Args:
         node_id: this member.
         digest_at: returns the digest of the state machine at an applied index, or None.
+
+    Attributes:
+        is_busy: whether a report is to be made or repeated, or a member has diverged. Otherwise `pop_repeated` and
+            `next_report` have nothing to do.
+        next_s: time from which a leader names the next index.
     """
 
     def __init__(self, node_id: str, digest_at: Callable[[int], bytes | None]) -> None:
@@ -94,7 +99,8 @@ class DigestExchange:
         self._reported_index = 0
         self._last: StateDigest | None = None
         self._new_peers: set[str] = set()
-        self._next_s = 0.0
+        self.next_s = 0.0
+        self.is_busy = False
         self._ends_s: float | None = None
 
     @property
@@ -105,6 +111,7 @@ class DigestExchange:
     def connected(self, node_id: str) -> None:
         """Record a new connection to a peer, which may lack the last report."""
         self._new_peers.add(node_id)
+        self.is_busy = True
 
     def pop_repeated(self) -> tuple[StateDigest | None, frozenset[str]]:
         """Return the last report, and the peers that connected since and may lack it."""
@@ -113,14 +120,15 @@ class DigestExchange:
 
     def choose_report_index(self, applied_index: int, now_s: float) -> None:
         """On a leader: request reports at this index, at most every `DIGESTS_EVERY_S`."""
-        if now_s >= self._next_s:
-            self._next_s = now_s + DIGESTS_EVERY_S
+        if now_s >= self.next_s:
+            self.next_s = now_s + DIGESTS_EVERY_S
             self._wanted_index = max(self._wanted_index, applied_index)
 
     def on_report(self, node_id: str, report: StateDigest, members: Members) -> None:
         """Add another member's report. This one will report at the same index."""
         self._votes_by_index.report(node_id, report.index, report.digest, members)
         self._wanted_index = max(self._wanted_index, report.index)
+        self.is_busy = True
 
     def next_report(self, applied_index: int, members: Members, now_s: float) -> StateDigest | None:
         """Return the next report for all other members, or None.
@@ -144,4 +152,6 @@ class DigestExchange:
                 raise ReplicaDivergedError(self._votes_by_index.diverged[self._node_id])
         else:
             self._ends_s = None
+        is_awaited = self._reported_index < self._wanted_index
+        self.is_busy = is_awaited or bool(self._new_peers or self._votes_by_index.diverged)
         return report

@@ -11,10 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Literal
+
+from msgspec import Struct
 
 from tallystick.errors import NoLeader, NotFound, Overloaded, Reason, TallystickError, Unavailable, Undecided, error_for
 from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
@@ -85,6 +88,9 @@ class Runner[Result]:
         self._transport: Transport | None = None
         self._clock = clock
         self._wake = asyncio.Event()
+        """Set by each event since the start of the last cycle."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = math.inf
         self._callers: _PendingCallers[Result] = _PendingCallers(clock, replica)
         self._id_prefix = id_prefix or secrets.token_bytes(8)
         self._open_syncer = open_syncer
@@ -133,7 +139,7 @@ class Runner[Result]:
             Overloaded: too many commands wait, or the disk is full. The command was not applied.
             Undecided: the command may or may not be applied.
         """
-        return await self._decide(lambda proposal_id: self._replica.propose(proposal_id, command), timeout_s)
+        return await self._decide(self._replica.propose, command, timeout_s)
 
     @property
     def members(self) -> Members:
@@ -173,16 +179,18 @@ class Runner[Result]:
                 and raises NoLeader.
         """
         change = MemberChange(kind=kind, member=member.to_proto())
-        await self._decide(lambda proposal_id: self._replica.propose_change(proposal_id, change), timeout_s)
+        await self._decide(self._replica.propose_change, change, timeout_s)
         return self._replica.members
 
-    async def _decide(self, propose: Callable[[bytes], None], timeout_s: float) -> Result:
+    async def _decide[Content](
+        self, propose: Callable[[bytes, Content], None], content: Content, timeout_s: float
+    ) -> Result:
         if self._stopping or self.full_disk.part is not None:
             raise self._unavailable_error()
         self._id_counter += 1
         proposal_id = self._id_prefix + self._id_counter.to_bytes(8, "big")
         future = self._callers.add(proposal_id, timeout_s)
-        propose(proposal_id)
+        propose(proposal_id, content)
         self._wake.set()
         try:
             return await future
@@ -224,6 +232,7 @@ class Runner[Result]:
                     raise _no_leader(self._replica)
             self._reader.result()
         finally:
+            self._reader = None
             self._replica.end_read()
 
     async def transfer_leadership(self, to_node_id: str | None, timeout_s: float) -> str:
@@ -304,56 +313,61 @@ class Runner[Result]:
                     await self._cycle(syncer)
         finally:
             self._stopping = True
+            if self._timer is not None:
+                self._timer.cancel()
             self._callers.fail_all()
             if self._reader is not None and not self._reader.done():
                 self._reader.set_exception(self._unavailable_error())
                 self._reader.exception()  # marks it as retrieved: the reader may have been cancelled
 
     async def _cycle(self, syncer: SyncRunner) -> None:
-        self._replace_state_now()
-        self._handle_link_events()
+        replica = self._replica
+        self._wake.clear()
+        if self._state_exchange is not None:
+            self._replace_state_now(*self._state_exchange)
+        if self._link_events:
+            self._handle_link_events()
         try:
-            ready = self._replica.step()
+            ready = replica.step()
         except CommittedEntryLostError as error:
             self.keep_lost_writes(error.index)
             return
-        self._send(ready.send_now)
         if ready.send_now:
-            await asyncio.sleep(0)  # send first, so that the followers sync at the same time
-        flush = ready.flush
-        while flush is not None:
-            if not await self._sync(syncer, flush):
-                return  # the deferred messages refer to data that is not on disk
-            flush = self._journal.take_flush()
-        if ready.flush is not None:
-            self._replica.commit_synced()
-        self._send(self._replica.pop_deferred_messages())
+            self._send(ready.send_now)  # before the sync, so that the followers sync at the same time
+        if ready.flush is not None and not await self._sync_all(syncer, ready.flush):
+            return  # the deferred messages refer to data that is not on disk
+        if deferred := replica.pop_deferred_messages():
+            self._send(deferred)
         await self._apply()
-        self._resolve_read()
-        self._log_leader()
-        self._report_members()
-        if self._replica.wanted_index:
-            self._snapshot_wanted.set()
-        self._compact_if_due()
+        self._report_changes()
+        if self._clock() >= self._next_compact_s:
+            self._next_compact_s = self._clock() + _COMPACT_EVERY_S
+            replica.compact()
 
-    async def _sync(self, syncer: SyncRunner, flush: Flush) -> bool:
-        """Write and sync a flush. Return False if the node was stopped while the disk was full."""
-        may_block = self._may_block and self._replica.leads_alone and _is_small(flush)
-        syncing = syncer.run(lambda: self._journal.write_flush(flush), may_block=may_block)
-        if self._replica.raft.is_leader and not syncing.done():
-            # Apply synced entries meanwhile. A follower does not, since the leader waits for its answer.
-            await self._apply()
-        while True:
-            try:
-                await syncing
-                break
-            except DiskFullError:
-                await self.full_disk.wait("journal")
-                if self._stopping:
-                    return False
-                syncing = syncer.run(lambda: self._journal.write_flush(flush))
-        self._journal.finish_flush(flush)
-        self.full_disk.written("journal")
+    async def _sync_all(self, syncer: SyncRunner, flush: Flush | None) -> bool:
+        """Write and sync all that the step has added. Return False if the node was stopped while the disk was full."""
+        raft = self._replica.raft
+        while flush is not None:
+            write = partial(self._journal.write_flush, flush)
+            syncing = syncer.run(write, may_block=self._may_block and raft.leads_alone and _is_small(flush))
+            if raft.is_leader and not syncing.done():
+                # Apply synced entries meanwhile. A follower does not, since the leader waits for its answer.
+                if self._replica.has_entries_to_apply:
+                    await asyncio.sleep(0)  # the messages leave and the sync begins first
+                await self._apply()
+            while True:
+                try:
+                    await syncing
+                    break
+                except DiskFullError:
+                    await self.full_disk.wait("journal")
+                    if self._stopping:
+                        return False
+                    syncing = syncer.run(write)
+            self._journal.finish_flush(flush)
+            self.full_disk.written("journal")
+            flush = self._journal.take_flush()
+        self._replica.commit_synced()
         return True
 
     async def _apply(self) -> None:
@@ -375,15 +389,22 @@ class Runner[Result]:
             self._callers.resolve(proposal_id, outcome)
 
     async def _sleep(self) -> None:
-        if self._replica.has_work and self._loading is None:
+        if self._wake.is_set() or (self._replica.has_work and self._loading is None):
             await asyncio.sleep(0)  # a busy replica must not block other tasks
             return
-        longest_s = _SINGLE_WAIT_S if self._replica.leads_alone else _MAX_WAIT_S
-        wait_s = min(max(self._replica.next_deadline_s - self._clock(), 0.001), longest_s)
-        timer = asyncio.get_running_loop().call_later(wait_s, periodic.Tick(self._wake.set))
+        now_s = self._clock()
+        longest_s = _SINGLE_WAIT_S if self._replica.raft.leads_alone else _MAX_WAIT_S
+        wait_s = min(max(self._replica.next_deadline_s - now_s, 0.001), longest_s)
+        if now_s + wait_s < self._timer_due_s:  # an earlier timer stays: a needless cycle costs less than many timers
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later(wait_s, periodic.Tick(self._on_timer))
+            self._timer_due_s = now_s + wait_s
         await self._wake.wait()
-        timer.cancel()
-        self._wake.clear()
+
+    def _on_timer(self) -> None:
+        self._timer, self._timer_due_s = None, math.inf
+        self._wake.set()
 
     def _fail_expired(self) -> None:
         if not self._stopping:
@@ -403,10 +424,7 @@ class Runner[Result]:
             else:
                 self._replica.peer_disconnected(peer_id)
 
-    def _replace_state_now(self) -> None:
-        if self._state_exchange is None:
-            return
-        exchange, done = self._state_exchange
+    def _replace_state_now(self, exchange: Callable[[], bool], done: asyncio.Future[bool]) -> None:
         self._state_exchange = None
         is_exchanged = exchange()
         if is_exchanged:
@@ -414,37 +432,40 @@ class Runner[Result]:
         if not done.done():
             done.set_result(is_exchanged)
 
-    def _resolve_read(self) -> None:
-        number = self._replica.take_read()
-        if number == self._reader_number and self._reader is not None and not self._reader.done():
-            self._reader.set_result(None)
+    def _report_changes(self) -> None:
+        """Tell those who wait for a read, another leader, other members or the need for a snapshot."""
+        replica, reader = self._replica, self._reader
+        if reader is not None and not reader.done() and replica.take_read() == self._reader_number:
+            reader.set_result(None)
+        if replica.raft.leader_id != self._leader_id:
+            self._log_leader()
+        self._report_members()
+        if replica.wanted_index:
+            self._snapshot_wanted.set()
 
     def _report_members(self) -> None:
         """Pass the members to the transport when they or the version change, and when a change is committed."""
-        replica, reported = self._replica, self._reported_members
-        now = (replica.members, replica.decided_members, replica.version)
-        is_new = reported is None or reported[0] is not now[0] or reported[1] is not now[1] or reported[2] != now[2]
+        raft, reported = self._replica.raft, self._reported_members
+        is_new = (
+            reported is None
+            or reported[0] is not raft.members
+            or reported[1] is not raft.decided_members
+            # The applied version follows the committed one, so it can't change while they are equal.
+            or raft.decided_members.version != reported[2] != self._replica.version
+        )
         if is_new and self._transport is not None:
-            self._reported_members = now
-            self._transport.update_members(now[0])
+            self._reported_members = (raft.members, raft.decided_members, self._replica.version)
+            self._transport.update_members(raft.members)
 
     def _log_leader(self) -> None:
-        """Log each change of the leader."""
         raft = self._replica.raft
-        if raft.leader_id != self._leader_id:
-            self._leader_id = raft.leader_id
-            self._leader_changed.set()
-            extra = {"event": "leader_changed", "leader_id": raft.leader_id, "term": raft.term}
-            log.info("the cluster has a new leader" if raft.leader_id else "the cluster has no leader", extra=extra)
-
-    def _compact_if_due(self) -> None:
-        if self._clock() >= self._next_compact_s:
-            self._next_compact_s = self._clock() + _COMPACT_EVERY_S
-            self._replica.compact()
+        self._leader_id = raft.leader_id
+        self._leader_changed.set()
+        extra = {"event": "leader_changed", "leader_id": raft.leader_id, "term": raft.term}
+        log.info("the cluster has a new leader" if raft.leader_id else "the cluster has no leader", extra=extra)
 
 
-@dataclass(slots=True)
-class _Waiter[Result]:
+class _Waiter[Result](Struct):
     future: asyncio.Future[Result]
     leader_deadline_s: float
     deadline_s: float

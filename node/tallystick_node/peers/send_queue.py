@@ -79,21 +79,20 @@ def _varint(number: int) -> bytes:
 
 
 class SendQueue:
-    """Serialized messages that wait to be sent to one peer."""
+    """Serialized messages that wait to be sent to one peer.
+
+    Attributes:
+        is_open: whether messages are accepted.
+    """
 
     def __init__(self, max_bytes: int = QUEUE_BYTES, max_messages: int = QUEUE_MESSAGES) -> None:
         self._max_bytes = max_bytes
         self._max_messages = max_messages
         self._messages: deque[bytes] = deque()
         self._size_bytes = 0
-        self._open = False
+        self.is_open = False
         self._filled = asyncio.Event()
         self._broken = asyncio.Event()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether messages are accepted."""
-        return self._open
 
     @property
     def is_empty(self) -> bool:
@@ -103,18 +102,18 @@ class SendQueue:
     def open(self) -> None:
         """Accept messages for a new link."""
         self._broken.clear()
-        self._open = True
+        self.is_open = True
 
     def close(self) -> None:
         """Drop all messages, and those that follow."""
         self._messages.clear()
         self._size_bytes = 0
         self._filled.clear()
-        self._open = False
+        self.is_open = False
 
     def put(self, message: bytes) -> bool:
         """Add a serialized message. Return False if it was dropped."""
-        if not self._open:
+        if not self.is_open:
             return False
         if len(self._messages) >= self._max_messages or self._size_bytes + len(message) > self._max_bytes:
             self.close()

@@ -51,17 +51,11 @@ class RealHost:
         self.files: FileSystem = RealFiles()
         self.lease_clock = uptime_s if UPTIME_COUNTS_SLEEP else None
 
-    def clock(self) -> float:
-        return time.monotonic()
-
-    def consensus_clock(self) -> float:
-        return time.monotonic()
+    clock = consensus_clock = staticmethod(time.monotonic)
+    uptime_s = staticmethod(uptime_s)
 
     def unix_ms(self) -> int:
         return time.time_ns() // 1_000_000
-
-    def uptime_s(self) -> float:
-        return uptime_s()
 
     def random_bytes(self, count: int) -> bytes:
         return os.urandom(count)

@@ -9,9 +9,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from tallystick._os.system import sync_data, sync_folder
 from tallystick_node.host.system import drop_cached
@@ -85,35 +84,39 @@ def write_whole(files: FileSystem, path: Path, data: bytes) -> None:
     files.sync_folder(path.parent)
 
 
-@contextlib.contextmanager
-def _convert_disk_full() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        if error.errno in _NO_SPACE:
+class _DiskFullErrors:
+    """Context in which an error for lack of space becomes `DiskFullError`. It's cheap, since each sync enters it."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if isinstance(error, OSError) and error.errno in _NO_SPACE:
             raise DiskFullError(error.errno, error.strerror, error.filename) from error
-        raise
+
+
+_DISK_FULL_ERRORS: Final = _DiskFullErrors()
 
 
 class RealFile:
     """`AppendFile` of the operating system."""
 
     def __init__(self, path: Path) -> None:
-        with _convert_disk_full():
+        with _DISK_FULL_ERRORS:
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
 
     def write(self, data: bytes) -> None:
         left = memoryview(data)
-        with _convert_disk_full():
+        with _DISK_FULL_ERRORS:
             while left:
                 left = left[os.write(self._fd, left) :]
 
     def fdatasync(self) -> None:
-        with _convert_disk_full():
+        with _DISK_FULL_ERRORS:
             sync_data(self._fd)
 
     def truncate(self, size_bytes: int) -> None:
-        with _convert_disk_full():
+        with _DISK_FULL_ERRORS:
             os.ftruncate(self._fd, size_bytes)
 
     def close(self) -> None:
@@ -130,7 +133,7 @@ class RealFiles:
         if folder.is_dir():
             return
         self.make_folder(folder.parent)
-        with _convert_disk_full():
+        with _DISK_FULL_ERRORS:
             folder.mkdir(mode=0o700, exist_ok=True)
         self.sync_folder(folder.parent)
 
@@ -155,14 +158,14 @@ class RealFiles:
             os.close(fd)
 
     def replace(self, source: Path, target: Path) -> None:
-        with _convert_disk_full():
+        with _DISK_FULL_ERRORS:
             source.replace(target)
 
     def remove(self, path: Path) -> None:
         path.unlink()
 
     def sync_folder(self, folder: Path) -> None:
-        with _convert_disk_full():
+        with _DISK_FULL_ERRORS:
             sync_folder(folder)
 
     def size(self, path: Path) -> int:

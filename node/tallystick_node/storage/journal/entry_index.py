@@ -14,25 +14,23 @@ class EntryIndex:
     Attributes:
         base_index: index of the entry before the first one.
         base_term: term of that entry.
+        last_index: index of the last entry, or `base_index` if there is none.
     """
 
     def __init__(self, base_index: int, base_term: int) -> None:
-        self.base_index = base_index
+        self.base_index = self.last_index = base_index
         self.base_term = base_term
         self._terms = array("Q")
         self._offsets = array("Q")
         self._sequences = array("L")
 
-    @property
-    def last_index(self) -> int:
-        """Index of the last entry, or `base_index` if there is none."""
-        return self.base_index + len(self._terms)
-
     def term_at(self, index: int) -> int:
         """Return the term of an entry or of the base. Raises IndexError for others."""
+        if self.base_index < index <= self.last_index:
+            return self._terms[index - self.base_index - 1]
         if index == self.base_index:
             return self.base_term
-        return self._terms[self._slot(index)]
+        raise self._missing(index)
 
     def location_of(self, index: int) -> tuple[int, int] | None:
         """Return the segment number and byte offset of an entry, or None before it is written."""
@@ -46,7 +44,9 @@ class EntryIndex:
             raise IndexError(
                 f"entry {index} does not continue a log with the entries {self.base_index + 1} to {self.last_index}"
             )
-        self.cut_after(index - 1)
+        if index <= self.last_index:
+            self.cut_after(index - 1)
+        self.last_index = index
         self._terms.append(term)
         self._offsets.append(0)
         self._sequences.append(_PENDING)
@@ -62,6 +62,7 @@ class EntryIndex:
         keep = index - self.base_index
         for column in (self._terms, self._offsets, self._sequences):
             del column[keep:]
+        self.last_index = self.base_index + len(self._terms)
 
     def drop_through(self, index: int) -> None:
         """Remove the entries up to `index`, which becomes the base."""
@@ -74,5 +75,8 @@ class EntryIndex:
     def _slot(self, index: int) -> int:
         slot = index - self.base_index - 1
         if not 0 <= slot < len(self._terms):
-            raise IndexError(f"entry {index} does not exist: the log has {self.base_index + 1} to {self.last_index}")
+            raise self._missing(index)
         return slot
+
+    def _missing(self, index: int) -> IndexError:
+        return IndexError(f"entry {index} does not exist: the log has {self.base_index + 1} to {self.last_index}")

@@ -15,9 +15,10 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
 from tallystick_node.storage.errors import JournalDamagedError, JournalFailedError
@@ -53,6 +54,8 @@ class Journal:
 
     Attributes:
         hard_state: the newest term and vote; `HardState(0, None)` in a new journal.
+        base_index: index of the entry before the oldest stored one. Its term is still known.
+        last_index: index of the newest entry, or `base_index` if there is none.
         durable_index: all entries up to this index are synced.
         torn_bytes_cut: size of the incomplete write that `open` removed.
     """
@@ -63,6 +66,8 @@ class Journal:
         self._index = replayed.index
         self._segments: dict[int, SegmentInfo] = {segment.sequence: segment for segment in replayed.segments}
         self.hard_state: HardState = replayed.hard_state
+        self.base_index: int = replayed.index.base_index
+        self.last_index: int = replayed.index.last_index
         self.durable_index: int = replayed.index.last_index
         self.torn_bytes_cut: int = replayed.torn_bytes_cut
         self._hard_state_pending = False
@@ -110,16 +115,6 @@ class Journal:
         return self._index.base_index + 1
 
     @property
-    def last_index(self) -> int:
-        """Index of the newest entry, or `base_index` if there is none."""
-        return self._index.last_index
-
-    @property
-    def base_index(self) -> int:
-        """Index of the entry before the oldest stored one. Its term is still known."""
-        return self._index.base_index
-
-    @property
     def base_term(self) -> int:
         """Term of the entry at `base_index`."""
         return self._index.base_term
@@ -130,7 +125,7 @@ class Journal:
         if (
             self._hard_state_pending
             or self._segment_requested
-            or self._writer.has_scheduled_removals
+            or self._writer.scheduled_removals
             or len(self._pending) > self._in_flight_count
         ):
             return True
@@ -160,6 +155,7 @@ class Journal:
             raise ValueError(f"entry {index} has {len(data)} bytes; the maximum is {MAX_DATA_BYTES}")
         last_index = self.last_index
         self._index.put(index, term)
+        self.last_index = index
         if index <= last_index:
             self._discard_from(index, last_index)
         self._pending[index] = Entry(index, term, data)
@@ -186,6 +182,7 @@ class Journal:
         self._cache.clear()
         self._pending_bytes = self._cache_used = self._in_flight_count = 0
         self._index = EntryIndex(index, term)
+        self.base_index = self.last_index = index
         self._restart = ResetRecord(index, term)
         self.durable_index = min(self.durable_index, index - 1)
 
@@ -211,10 +208,10 @@ class Journal:
             OSError: the disk cannot be read.
         """
         self._check()
-        place = self._index.location_of(index)
         held = self._pending.get(index) or self._cache.get(index)
         if held is not None:
             return held
+        place = self._index.location_of(index)
         if place is None:
             raise RuntimeError(f"entry {index} is neither in memory nor on disk")
         entry = self._read(self._segments[place[0]], place[1])
@@ -228,7 +225,7 @@ class Journal:
         Raises as `entry` does; IndexError if `low` is compacted.
         """
         self._check()
-        if low < self.first_index:
+        if low <= self.base_index:
             raise IndexError(f"entry {low} does not exist: the journal starts at {self.first_index}")
         found: list[Entry] = []
         size_bytes = 0
@@ -330,6 +327,7 @@ class Journal:
             self._cache_drop(oldest)
         if base_index > self.base_index:
             self._index.drop_through(base_index)
+            self.base_index = base_index
 
     def close(self) -> None:
         """Close the files without writing pending data. No flush may be running."""
@@ -394,8 +392,7 @@ class Journal:
         return record
 
 
-@dataclass(frozen=True, slots=True)
-class Flush:
+class Flush(Struct, frozen=True):
     """Data to write, without gaps between the entries."""
 
     entries: tuple[Entry, ...]
@@ -409,7 +406,7 @@ class Flush:
     """Set if a new segment was requested; `entries` follow it."""
 
 
-class _Written(NamedTuple):
+class _Written(Struct, frozen=True):
     """The segment that a flush was written to, and the offset of each entry."""
 
     segment: SegmentInfo
@@ -419,7 +416,7 @@ class _Written(NamedTuple):
 class _JournalWriter:
     """Writes flushes, and creates and removes segments.
 
-    It works on the worker thread; `schedule_removal` and `has_scheduled_removals` are called on the event loop.
+    It works on the worker thread; the event loop calls `schedule_removal`, and looks at `scheduled_removals`.
     """
 
     def __init__(
@@ -433,16 +430,11 @@ class _JournalWriter:
         cipher = active.info.cipher
         self._has_other_key = data_key is not None and (cipher is None or cipher.data_key_id != data_key.stored.key_id)
         self._begun_for: Flush | None = None  # the flush that began the active segment
-        self._scheduled_removals: deque[Path] = deque()  # one thread appends, the other removes: safe with a deque
-
-    @property
-    def has_scheduled_removals(self) -> bool:
-        """Whether there are segments to remove."""
-        return bool(self._scheduled_removals)
+        self.scheduled_removals: deque[Path] = deque()  # one thread appends, the other removes: safe with a deque
 
     def schedule_removal(self, path: Path) -> None:
         """Let the next `write` remove a segment. Call it for the oldest segment first, on any thread."""
-        self._scheduled_removals.append(path)
+        self.scheduled_removals.append(path)
 
     def write(self, flush: Flush) -> _Written:
         """Write a flush to one segment, and sync it.
@@ -486,11 +478,11 @@ class _JournalWriter:
 
     def _remove_scheduled(self) -> None:
         """Remove segments oldest first, and sync each removal, so that the rest is always a valid journal."""
-        while self._scheduled_removals:
-            path = self._scheduled_removals[0]
+        while self.scheduled_removals:
+            path = self.scheduled_removals[0]
             try:
                 self._files.remove(path)
                 self._files.sync_folder(self._folder)
             except OSError as error:
                 raise JournalFailedError(f"removing {path} failed: {error}") from error
-            self._scheduled_removals.popleft()
+            self.scheduled_removals.popleft()

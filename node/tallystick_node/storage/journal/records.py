@@ -23,6 +23,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import Struct
+
 from tallystick._encryption.keys import NONCE_BYTES, OVERHEAD_BYTES
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, FileKey
 
@@ -59,8 +61,7 @@ class Kind(enum.IntEnum):
     RESTART = 4
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(Struct, frozen=True, gc=False):
     """An entry of the Raft log."""
 
     index: int

@@ -22,6 +22,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, SALT_BYTES, DataKey, DataKeys
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
 from tallystick_node.storage.errors import DiskFullError, JournalDamagedError, JournalFailedError, UnknownFormatError
@@ -81,7 +83,7 @@ class FileHeader(NamedTuple):
         return RecordCipher(data_keys.file_key("journal", self.salt, path), self.data)
 
 
-class SegmentInfo(NamedTuple):
+class SegmentInfo(Struct, frozen=True):
     """A segment: `key` seeds its CRCs, `size_bytes` is its written size, `cipher` is None if it is plain."""
 
     path: Path
@@ -169,16 +171,15 @@ def _encode_all(
 
 
 class ActiveSegment:
-    """The segment that is being written. Only one thread may use it at a time."""
+    """The segment that is being written. Only one thread may use it at a time.
+
+    Attributes:
+        info: the segment, with the size of its synced data.
+    """
 
     def __init__(self, file: AppendFile, info: SegmentInfo) -> None:
         self._file = file
-        self._info = info
-
-    @property
-    def info(self) -> SegmentInfo:
-        """The segment, with the size of its synced data."""
-        return self._info
+        self.info = info
 
     @classmethod
     def create(
@@ -222,7 +223,7 @@ class ActiveSegment:
             DiskFullError: nothing was written; retry later.
             JournalBroken: it is unknown which of them are on disk.
         """
-        info = self._info
+        info = self.info
         data, offsets = _encode_all(records, info.key, info.size_bytes, info.cipher)
         try:
             self._file.write(data)
@@ -237,7 +238,7 @@ class ActiveSegment:
             # A failed sync is never retried: the kernel may have dropped the pages and marked them as clean.
             raise JournalFailedError(f"syncing {info.path} failed: {error}") from error
         size_bytes = info.size_bytes + len(data)
-        self._info = SegmentInfo(info.path, info.sequence, info.base_index, info.key, size_bytes, info.cipher)
+        self.info = SegmentInfo(info.path, info.sequence, info.base_index, info.key, size_bytes, info.cipher)
         return offsets
 
     def close(self) -> None:
@@ -246,9 +247,9 @@ class ActiveSegment:
 
     def _truncate_to_size(self) -> None:
         try:
-            self._file.truncate(self._info.size_bytes)
+            self._file.truncate(self.info.size_bytes)
         except OSError as error:
-            raise JournalFailedError(f"truncating {self._info.path} failed: {error}") from error
+            raise JournalFailedError(f"truncating {self.info.path} failed: {error}") from error
 
 
 def write_unfinished(files: FileSystem, path: Path, data: bytes) -> AppendFile:
