@@ -16,7 +16,8 @@ from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease
 from tallystick_node.core.types import Refusal
 from tallystick_node.core.workflows import inbox, runs, schedules
-from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
+from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus, Text, Work
+from tallystick_node.storage.state import workflow_rows
 from tallystick_node.storage.state.verify import verify
 from tests.unit.storage.state.helpers import append, rows_digest, set_op, target
 from tests.unit.storage.state.test_workflows import NOW, Store, claim, emit, end, schedule, start, take
@@ -72,10 +73,36 @@ def draw(rng, store, now):
     return replace(pick(commands), time_unix_ms=now)
 
 
+def draw_ordinary(rng, store, now):
+    """Return a command whose rows can usually stay in memory."""
+    of = target(rng.choice(AGENTS))
+    commands = [
+        start(of.agent, str(rng.randrange(500)), at_unix_ms=rng.choice([0, 0, 0, now + 20])),
+        replace(claim(rng.choice(["", "a/"]), key=str(now)), holder=rng.choice("vw"), begun_first=True),
+    ]
+    for run in store.rows.unended(of, 1):
+        if run.status is RunStatus.RUNNING:
+            commands += [end(run), end(run), ReleaseLease(now, of, run.epoch)]
+    return replace(rng.choice(commands), time_unix_ms=now)
+
+
+def answers(store, known, now):
+    """Return what the look-ups of the API find."""
+    rows = store.rows
+    works = [Work("demo", ["w"], prefix, agent) for prefix, agent in (("", ""), ("a/", ""), ("", "b/1"))]
+    return (
+        [rows.holders("demo", 9), *(rows.ready(each, now, 2, now, begun_first=True) for each in works)],
+        [(rows.first_due(each, now), rows.cancelled_of(each, "w"), rows.recovered_of(each, "v")) for each in works],
+        [(rows.run(run.target, run.id), rows.run_with_token(run.token)) for run in known],
+        [rows.text(run.number, which) for run in known for which in Text],
+    )
+
+
 def check_queues(store):
     tables, known = store.database._tables, all_runs(store)
     for agent in AGENTS:
         queue, lease = store.rows.unended(target(agent), 100), tables.leases.lease(target(agent))
+        assert queue == store.rows._runs(f"{workflow_rows.IN_QUEUE} {workflow_rows.QUEUE_ORDER}", "demo", agent)
         is_held = lease is not None and lease.is_held
         assert not any(run.has_turn or run.ready_unix_ms or run.status is not RunStatus.QUEUED for run in queue[1:])
         for first in queue[:1]:
@@ -101,15 +128,23 @@ def test_random_commands_keep_the_rules_on_all_replicas(seed, tmp_path, monkeypa
     with closing(Store(tmp_path / "first.db")) as store:
         sql, tables = store.database._sql, store.database._tables
         for step in range(600 if seed else 150):
-            command = draw(rng, store, NOW + 3 * step + rng.randrange(10))  # The clocks of nodes differ a little.
+            now = NOW + 3 * step + rng.randrange(10)  # The clocks of nodes differ a little.
+            command = (draw_ordinary if step // 30 % 2 else draw)(rng, store, now)
             before = (sql._connection.total_changes, tables.position, store.rows.last_number)
-            history.append((command, store.do(command)))
-            if isinstance(history[-1][1], Refusal):  # Only the applied index is written.
+            outcome, newest = store.do(command), all_runs(store)[-5:]
+            history.append((command, outcome, (newest, now), answers(store, newest, now)))
+            if isinstance(outcome, Refusal):  # Only the applied index is written.
                 assert (sql._connection.total_changes - 1, tables.position, store.rows.last_number) == before
             check_queues(store)
         verify(sql)
+    for name in ("_RUNS_KEPT", "_QUEUES_KEPT", "_SHORT_QUEUE"):
+        monkeypatch.setattr(workflow_rows, name, 3)
     for first in range(0, len(history), 100):
         with closing(Store(tmp_path / "second.db", waiting_commands=20, checked_bytes=0)) as other:
-            for command, outcome in history[first : first + 100]:
+            for command, outcome, question, answer in history[first : first + 100]:
+                if rng.random() < 0.1:
+                    with pytest.raises(ValueError, match="comes after"):
+                        other.database.apply([(other.database.applied_index + 1, 1, [command], None)] * 2)
                 assert other.do(command) == outcome
+                assert answers(other, *question) == answer
     assert rows_digest(other.database.path) == rows_digest(store.database.path)

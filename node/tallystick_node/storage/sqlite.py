@@ -74,7 +74,9 @@ class SqliteConnection:
         self._is_frozen = is_frozen
         self._busy_timeout_s = busy_timeout_s
         self.before_use: Callable[[], None] | None = None
-        """Called once, before the next statement."""
+        """Called once, before the next statement that is no look-up. It writes the rows that are kept in memory."""
+        self.begins_at_use = False
+        """The next statement of any kind begins a transaction."""
         self._changes_before = 0
         self._uri = path.absolute().as_uri() + ("?mode=ro&immutable=1" if is_frozen else "")
         self._data_keys = keys_for(path)
@@ -152,11 +154,14 @@ class SqliteConnection:
 
     def begin(self) -> None:
         """Start a transaction. It reads the data that is committed now, and may write."""
-        self.execute("BEGIN")
+        self.begins_at_use = False
+        self.look_up("BEGIN")
         self._changes_before = self._connection.total_changes
 
     def prepare(self) -> None:
-        """Call `before_use`, if it is set."""
+        """Begin the transaction and call `before_use`, if these are due."""
+        if self.begins_at_use:
+            self.begin()
         if self.before_use is not None:
             call, self.before_use = self.before_use, None
             call()
@@ -180,6 +185,12 @@ class SqliteConnection:
     def rows(self, statement: str, values: tuple[Value, ...] = ()) -> list[Row]:
         """Return all rows. The statement must limit their number."""
         self.prepare()
+        return self.look_up(statement, values)
+
+    def look_up(self, statement: str, values: tuple[Value, ...] = ()) -> list[Row]:
+        """As `rows`, without `before_use`. No row in memory may affect the result, or the caller adds those itself."""
+        if self.begins_at_use:
+            self.begin()
         try:
             return self._connection.execute(statement, values).fetchall()
         except self._failures as error:
@@ -193,6 +204,12 @@ class SqliteConnection:
     def each(self, statement: str, values: tuple[Value, ...] = ()) -> Generator[Row]:
         """Yield the rows one by one. The caller must read it to the end or close it."""
         self.prepare()
+        yield from self.look_up_each(statement, values)
+
+    def look_up_each(self, statement: str, values: tuple[Value, ...] = ()) -> Generator[Row]:
+        """As `each`, under the conditions of `look_up`."""
+        if self.begins_at_use:
+            self.begin()
         try:
             cursor = self._connection.execute(statement, values)
             try:

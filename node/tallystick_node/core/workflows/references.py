@@ -43,8 +43,11 @@ def keep_payloads_of_output(tables: Tables, run: RunRecord, now: int, *texts: by
 def save_text(tables: Tables, run: RunRecord, which: Text, text: bytes, now: int) -> None:
     rows = tables.workflows
     rows.save_text(run.number, which, text)
-    texts = [text if each is which else rows.text(run.number, each) for each in Text]
-    refer_to_payloads(tables, run.target, run.number, now, *texts)
+    texts = (text,) if which is Text.ARGUMENTS else (rows.text(run.number, Text.ARGUMENTS), text)
+    if run.retries:  # Only the result of a retry replaces a text.
+        refer_to_payloads(tables, run.target, run.number, now, *texts)
+    elif ids := payloads.find_payload_ids(*texts):
+        _add_references(tables, checks.find_log(tables, run.target), run.number, now, ids)
 
 
 def _add_references(tables: Tables, log: LogRecord, number: int, now: int, ids: Sequence[bytes]) -> None:

@@ -19,16 +19,20 @@ class SqlAgentDeletionTables:
 
     Args:
         flush: writes buffered rows to the database.
+        flush_logs_with: does that if the agent of a buffered log may have a prefix.
     """
 
-    def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
+    def __init__(
+        self, sql: SqliteConnection, flush: Callable[[], None], flush_logs_with: Callable[[str], None]
+    ) -> None:
         self._sql = sql
         self._flush = flush
+        self._flush_logs_with = flush_logs_with
 
     def matching(self, namespace: str, prefix: str, after: str, skipped: str, limit: int) -> Sequence[LogRecord]:
-        self._flush()
+        self._flush_logs_with(prefix)
         skipped_end = skipped + AFTER_ANY_NAME if skipped else ""
-        rows = self._sql.rows(
+        rows = self._sql.look_up(
             f"{LOG_SELECT} WHERE namespace = ? AND agent >= ? AND agent < ? AND agent <> ?"
             " AND NOT (agent >= ? AND agent < ?) AND branch = ? ORDER BY agent LIMIT ?",
             (namespace, max(prefix, after), prefix + AFTER_ANY_NAME, after, skipped, skipped_end, MAIN, limit),

@@ -3,7 +3,8 @@
 Rows that are not committed yet are buffered in memory (`SqlTables`), and no transaction is open between two calls of
 `apply`. So checkpoints and copies can run; they include everything up to the last commit.
 
-- The core reads buffered rows from memory. Any other use of the connection commits them first.
+- Look-ups (`SqliteConnection.look_up`) read buffered rows from memory. Any other use of the connection commits them
+  first. During an `apply`, it writes those of runs first.
 - If an `apply` writes rows that cannot be buffered, it is committed with everything that was buffered.
 - A failed `apply` does not affect earlier ones: their rows stay buffered.
 - Each `apply` that is not committed records its last entry (`AppliedMark`), so that a killed node applies the same
@@ -18,8 +19,6 @@ import os
 import struct
 import threading
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -120,7 +119,7 @@ class Committer:
             self._roll_back()
             self._tables.put_back(self._shown)
             self._shown = None
-        self._sql.before_use = self._sql.begin
+        self._sql.begins_at_use, self._sql.before_use = True, self._tables.workflows.flush
         return self._tables.buffered_rows()
 
     def end(self, reached: Reached, commands: int) -> None:
@@ -129,13 +128,13 @@ class Committer:
         if (
             self._sql.has_written
             or commands >= self._most_commands
-            or self._tables.buffered_bytes >= limits.WAITING_BYTES
+            or self._tables.buffered_bytes + self._tables.workflows.buffered.text_bytes >= limits.WAITING_BYTES
             or not self._record(reached)
         ):
             self._commit(reached)
             commands = 0
         else:
-            self._sql.before_use = None
+            self._sql.begins_at_use, self._sql.before_use = False, None
             if self._sql.in_transaction:
                 self._sql.execute("COMMIT")  # there were only reads
             self._sql.before_use = self._before_others
@@ -162,15 +161,6 @@ class Committer:
                     self._keep_buffered(before)
             self._commands = 0
 
-    @contextmanager
-    def looking_up(self) -> Iterator[None]:
-        """Let the block read buffered rows from memory, as the core does, without committing them."""
-        before_use, self._sql.before_use = self._sql.before_use, None
-        try:
-            yield
-        finally:
-            self._sql.before_use = before_use
-
     def forget(self) -> None:
         """Drop the buffered state, because another database replaces this one."""
         self._sql.before_use, self._commands, self._shown = None, 0, None
@@ -193,7 +183,7 @@ class Committer:
         self._sql.execute("COMMIT")
 
     def _roll_back(self) -> None:
-        self._sql.before_use = None
+        self._sql.begins_at_use, self._sql.before_use = False, None
         if self._sql.in_transaction:
             self._sql.execute("ROLLBACK")
 
@@ -210,7 +200,7 @@ class Committer:
 
     def _show(self) -> None:
         before = self._tables.buffered_rows()
-        self._sql.before_use = self._sql.begin
+        self._sql.begins_at_use, self._sql.before_use = True, None
         is_shown = False
         try:
             self._tables.flush()

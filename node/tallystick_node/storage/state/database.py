@@ -257,12 +257,11 @@ class Database:
     def missing_states(self, commands: Iterable[Command]) -> list[LogRecord]:
         """Return the logs whose states the commands need, if these are not in memory and take long to rebuild."""
         tables, wanted = self._tables, dict[int, LogRecord]()
-        with self._committer.looking_up():
-            for command in commands:
-                for target in changed_logs(command):
-                    log = tables.log(target)
-                    if log is not None and tables.cached_document(log) is None:
-                        wanted[log.number] = log
+        for command in commands:
+            for target in changed_logs(command):
+                log = tables.log(target)
+                if log is not None and tables.cached_document(log) is None:
+                    wanted[log.number] = log
         if any(tables.has_buffered_rows(log) for log in wanted.values()):
             self.commit()
         return [log for log in wanted.values() if rebuild_cost(self._sql, log) > limits.REBUILT_AT_ONCE_BYTES]

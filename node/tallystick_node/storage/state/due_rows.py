@@ -22,6 +22,7 @@ class Timed(NamedTuple):
     """Rows that become due: the column of that time, their condition, and their table by time and by agent.
 
     `allowed` is a further condition, which can change while the row does not. It has `value` as the parameter ?1.
+    `has_timer` and `has_begun` repeat `which` for the runs that are buffered. `has_timer` is None for schedules.
     """
 
     time: str
@@ -30,6 +31,8 @@ class Timed(NamedTuple):
     by_agent: str
     allowed: str = "1"
     value: int = 0
+    has_timer: bool | None = None
+    has_begun: bool = False
 
 
 QUEUED_RUNS: Final = Timed(
@@ -37,10 +40,11 @@ QUEUED_RUNS: Final = Timed(
     f"{_IS_READY} AND has_timer = 0",
     "runs INDEXED BY runs_ready",
     "runs INDEXED BY runs_ready_by_agent",
+    has_timer=False,
 )
-TIMED_RUNS: Final = QUEUED_RUNS._replace(which=f"{_IS_READY} AND has_timer = 1")
+TIMED_RUNS: Final = QUEUED_RUNS._replace(which=f"{_IS_READY} AND has_timer = 1", has_timer=True)
 BEGUN_RUNS: Final = tuple(
-    each._replace(which=f"{each.which} AND has_turn = 1", by_time="runs INDEXED BY runs_begun")
+    each._replace(which=f"{each.which} AND has_turn = 1", by_time="runs INDEXED BY runs_begun", has_begun=True)
     for each in (QUEUED_RUNS, TIMED_RUNS)
 )
 """Those of the queued runs, and those of the timed runs, that have begun."""
@@ -62,13 +66,19 @@ class DueRows:
         self._prefix_lengths.clear()
 
     def note(self, kind: Timed, row: RunRecord | Schedule, unix_ms: int) -> None:
-        """Move back the bookmarks that would skip a row which is being saved."""
+        """Move back the bookmarks that would skip a row which is being written."""
         for length in self._prefix_lengths:
             if (key := (kind.which, row.namespace, row.workflow, row.agent[:length])) in self._bookmarks:
                 self._bookmarks[key] = min(self._bookmarks[key], (unix_ms, row.number))
 
+    def note_run(self, run: RunRecord) -> None:
+        """Do that for a run that is ready."""
+        self.note(TIMED_RUNS if run.has_timer else QUEUED_RUNS, run, run.ready_unix_ms)
+        if run.has_turn:
+            self.note(BEGUN_RUNS[run.has_timer], run, run.ready_unix_ms)
+
     def first(self, kind: Timed, work: Work, workflow: str, until_unix_ms: int, limit: int) -> list[Place]:
-        """Return the first rows that a worker can take until a time.
+        """Return the first stored rows that a worker can take until a time.
 
         The rows that are due and those of the worker's agents are read side by side, until either gives the answer.
         So a claim is slowed neither by a queue of other agents nor by the sleeping runs of its own.
@@ -84,12 +94,12 @@ class DueRows:
         )
         # With one condition for the pair of time and number, SQLite would search by the time alone. Without the
         # plus sign, it would compare the parameter with the condition of the index, and plan again for each value.
-        due = self._sql.each(
+        due = self._sql.look_up_each(
             f"{rows} AND {time} = ?5 AND number >= ?6 AND ?5 <= ?4 AND {kind.which}"
             f" UNION ALL {rows} AND {time} > +?5 AND {time} <= ?4 AND {kind.which} ORDER BY 1, 2",
             (*values, *self._bookmarks.get(key, (0, 0))),
         )
-        own = self._sql.each(
+        own = self._sql.look_up_each(
             f"SELECT {time}, number, workflow = ?3 AND {time} <= ?4 AND {kind.allowed} FROM {kind.by_agent}"
             f" WHERE namespace = ?2 AND agent >= ?5 AND agent < ?6 AND {kind.which}",
             (*values, first, end),

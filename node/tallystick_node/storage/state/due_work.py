@@ -13,6 +13,7 @@ from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, Timed
 from tallystick_node.storage.state.workflow_rows import WorkflowRows
 
+_FIRST_RESERVED: Final = f"WHERE namespace = ? AND kind = {Mark.RESERVED} LIMIT 1"
 _IS_NOT_JOURNALED: Final = f"claim NOT GLOB '{JOURNAL_CLAIM}*'"
 
 
@@ -53,7 +54,7 @@ class DueWork(WorkflowRows):
         reserved = f"SELECT 1 FROM run_waits WHERE kind = {Mark.RESERVED}"
         if work.run:
             which, value = "number = ?1", work.run
-        elif not work.agent and self._number(f"{reserved} AND namespace = ? LIMIT 1", work.namespace):
+        elif not work.agent and self._look_up("run_waits", _FIRST_RESERVED, work.namespace):
             which = f"(ready_unix_ms <= ?1 OR NOT EXISTS ({reserved} AND run = number))"
             value = now_unix_ms - RUN_RESERVED_MS
         elif work.lacks_journal:
@@ -72,14 +73,16 @@ class DueWork(WorkflowRows):
             return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
         if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
             return min(due)
+        if any(run.has_timer for run in (*self.buffered.runs.values(), *self.buffered.stored.values())):
+            self._sql.prepare()
         later = [
             row
-            for time, which, by_time, _, allowed, value in kinds
+            for kind in kinds
             for workflow in work.workflows
-            for row in self._sql.rows(
-                f"SELECT {time}, number FROM {by_time} WHERE namespace = ?2 AND workflow = ?3 AND {time} > +?4"
-                f" AND {which} AND {allowed} ORDER BY {time} LIMIT 1",
-                (value, work.namespace, workflow, now_unix_ms),
+            for row in self._sql.look_up(
+                f"SELECT {kind.time}, number FROM {kind.by_time} WHERE namespace = ?2 AND workflow = ?3"
+                f" AND {kind.time} > +?4 AND {kind.which} AND {kind.allowed} ORDER BY {kind.time} LIMIT 1",
+                (kind.value, work.namespace, workflow, now_unix_ms),
             )
         ]
         return min([(time, number) for time, number in later], default=None)
@@ -88,7 +91,20 @@ class DueWork(WorkflowRows):
         """Return the times and numbers of the first rows that a worker can take until a time."""
         if not limit:
             return []
-        found, agents = list[tuple[int, int]](), work._replace(workflows=())
+        if kind.allowed != "1":  # Only SQL can check this condition.
+            self._sql.prepare()
+        buffered, agents = self.buffered, work._replace(workflows=())
+        found = [
+            (run.ready_unix_ms, run.number)
+            for run in buffered.runs.values()
+            if 0 < run.ready_unix_ms <= until_unix_ms
+            and run.has_timer == kind.has_timer
+            and run.has_turn >= kind.has_begun
+            and run.workflow in work.workflows
+            and work.covers(run)
+        ]
+        outdated = len([run for run in buffered.stored.values() if run.ready_unix_ms])
         for workflow in dict.fromkeys(work.workflows):
-            found += self._repeated(self._due_rows.first, kind, agents, workflow, until_unix_ms, limit)
+            stored = self._repeated(self._due_rows.first, kind, agents, workflow, until_unix_ms, limit + outdated)
+            found += [place for place in stored if place[1] not in buffered.runs]
         return sorted(found)[:limit]

@@ -19,10 +19,10 @@ from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.branches import BranchDeletedEvent
 from tallystick_node.core.hashing import NO_HASH
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
-from tallystick_node.core.state_machine import EVENTS, Event
+from tallystick_node.core.state_machine import EVENTS, Event, PlainEvent
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.mutations import mutations_before
-from tallystick_node.storage.checksums import check_event, event_sum
+from tallystick_node.storage.checksums import check_event, checksum_names, event_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
 from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_of
@@ -36,6 +36,7 @@ MUTATION: Final = EVENTS[MutationEvent].kind
 CHECKPOINT_REMAINS: Final = 19
 """Only in `remains`: a removed checkpoint that an idempotency key refers to, without its content."""
 
+_NO_LOG: Final = 0
 _CHECKPOINT: Final = EVENTS[CheckpointEvent].kind
 _DELETIONS: Final = frozenset({EVENTS[DeletedEvent].kind, EVENTS[BranchDeletedEvent].kind})
 _CLASSES: Final = {row.kind: each for each, row in EVENTS.items()}
@@ -102,6 +103,11 @@ def encode_event(log_number: int, event: Event, names: bytes) -> StoredEvent:
     head = (event.position, log_number, row.kind, getattr(event, row.seq, 0), event.time_unix_ms)
     hash_ = getattr(event, "hash", NO_HASH)
     return (*head, event.actor, hash_, body, event_sum(*head, hash_, body, names))
+
+
+def encode_plain_event(event: PlainEvent) -> StoredEvent:
+    """Return the row of an event that belongs to no log."""
+    return encode_event(_NO_LOG, event, checksum_names(event.actor, None, None, None))
 
 
 def decode_event(columns: Row, target: Target | None = None) -> Event:

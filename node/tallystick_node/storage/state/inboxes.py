@@ -41,4 +41,4 @@ class Inboxes(WorkflowRows):
         self._delete("messages", "number = ?", message.number)
 
     def _message(self, which: str, *values: Value) -> Message | None:
-        return next(map(Message._make, self._select("messages", which, *values)), None)
+        return next(map(Message._make, self._look_up("messages", which, *values)), None)

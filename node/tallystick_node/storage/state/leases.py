@@ -94,7 +94,7 @@ class SqlLeaseTables:
         try:
             record = self._known[target]
         except KeyError:
-            record = self._gathered.get(target) or self.stored(target)
+            record = self.stored(target)
             self._keep(target, record)
         else:
             self._known.move_to_end(target)
@@ -104,10 +104,12 @@ class SqlLeaseTables:
         """Return a lease without changing the cache."""
         if target in self._known:
             return self._known[target]
-        row = self._sql.row(f"{LEASE_SELECT} WHERE namespace = ? AND agent = ? AND branch = ?", tuple(target))
-        if row is None:
+        if target in self._gathered:
+            return self._gathered[target]
+        rows = self._sql.look_up(f"{LEASE_SELECT} WHERE namespace = ? AND agent = ? AND branch = ?", tuple(target))
+        if not rows:
             return None
-        record = lease_of(self._sql, row)
+        record = lease_of(self._sql, rows[0])
         if record.target != target:
             raise DatabaseDamagedError(
                 self._sql.path, f"a lookup of the lease of {target} returned that of {record.target}"

@@ -49,10 +49,10 @@ class SqlReceiptTables:
 
     def _row(self, name: str) -> Row | None:
         """Return the columns of a row after its key."""
-        row = self._sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", (_NO_LOG, name))
-        if row is None:
+        rows = self._sql.look_up("SELECT * FROM keys WHERE log = ? AND key = ?", (_NO_LOG, name))
+        if not rows:
             return None
-        *columns, stored = row
+        *columns, stored = rows[0]
         check_sum(self._sql.path, "a receipt", stored, *columns)
         if columns[:2] != [_NO_LOG, name]:
             raise DatabaseDamagedError(self._sql.path, "a lookup of a receipt returned another row")

@@ -46,7 +46,7 @@ class RunWaits(WorkflowRows):
         return [row[0] for row in self._sql.rows(query, (parent, after, upto, limit))]
 
     def waits(self, number: int) -> Sequence[Wait]:
-        rows = self._select("run_waits", f"WHERE {_WAITS} ORDER BY kind, name", number)
+        rows = self._look_up("run_waits", f"WHERE {_WAITS} ORDER BY kind, name", number)
         return [Wait(WaitKind(kind), name) for _, kind, name, _ in rows]
 
     def save_waits(self, run: RunRecord, waits: Sequence[Wait]) -> None:
@@ -58,7 +58,7 @@ class RunWaits(WorkflowRows):
         self._delete("run_waits", f"{_WAITS} AND kind != {WaitKind.VALUE}", number)
 
     def remove_kinds(self, number: int, *kinds: WaitKind | Mark) -> None:
-        found = self._select("run_waits", f"WHERE run = ? AND kind IN ({', '.join(map(str, kinds))})", number)
+        found = self._look_up("run_waits", f"WHERE run = ? AND kind IN ({', '.join('?' * len(kinds))})", number, *kinds)
         for kind in sorted({row[1] for row in found}):
             self._delete("run_waits", "run = ? AND kind = ?", number, kind)
 
@@ -91,11 +91,12 @@ class RunWaits(WorkflowRows):
         self._delete("run_waits", "run = ? AND kind = ? AND name = ?", number, int(wait.kind), wait.name)
 
     def waiting_for(self, namespace: str, wait: Wait, limit: int) -> Sequence[RunRecord]:
-        numbers = "SELECT run FROM run_waits WHERE namespace = ? AND kind = ? AND name = ? ORDER BY run LIMIT ?"
-        return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", namespace, int(wait.kind), wait.name, limit)
+        which = "WHERE namespace = ? AND kind = ? AND name = ? ORDER BY run LIMIT ?"
+        rows = self._look_up("run_waits", which, namespace, int(wait.kind), wait.name, limit)
+        return [run for row in rows if (run := self.run_numbered(row[0])) is not None]
 
     def mark(self, number: int, kind: Mark) -> Sequence[int]:
-        rows = self._select("run_waits", "WHERE run = ? AND kind = ? ORDER BY name", number, int(kind))
+        rows = self._look_up("run_waits", "WHERE run = ? AND kind = ? ORDER BY name", number, int(kind))
         return [int(each) for row in rows for each in row[2].split()]
 
     def marked(self, target: Target, kind: Mark) -> Sequence[int]:

@@ -1,6 +1,6 @@
 """Tables and queries of steps and turns in SQLite.
 
-- Rows are written at once, because the newest one is often read next.
+- The newest attempts are buffered, and the names of the steps of new logs are cached, so a new step needs no query.
 - The verification checks that the mutations of each step and turn exist. A step whose row is missing would be started
   again, and its side effect would happen twice.
 """
@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import heapq
+from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -62,6 +63,10 @@ TURN_SELECT: Final = "SELECT log, begun_seq, begun_position, ended_seq, ended_po
 RUN_START_STEPS: Final = 200
 """Maximum number of steps that come with the lease of a run. The client lists those of a longer run."""
 
+_NEW_LOGS_KEPT: Final = 2048
+_NAMES_KEPT: Final = 64
+"""A log with more steps is dropped from the cache."""
+
 _STATUSES: Final = {int(status): status for status in StepStatus}
 _STEP_UPSERT: Final = "INSERT OR REPLACE INTO steps VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _TURN_UPSERT: Final = "INSERT OR REPLACE INTO turns VALUES (?, ?, ?, ?, ?, ?)"
@@ -87,6 +92,22 @@ class SqlStepTables:
         self._sql = sql
         self._flush = flush
         self.buffered: dict[tuple[int, str], StepRecord] = {}
+        self._names = OrderedDict[int, set[int]]()
+        """The hashes of the names of all steps, for some new logs of agents that have no other branch."""
+
+    def note_new_log(self, log: LogRecord) -> None:
+        """Begin to cache the names of the steps of a log that its first mutation creates."""
+        self._names[log.number] = set()
+        if len(self._names) > _NEW_LOGS_KEPT:
+            self._names.popitem(last=False)
+
+    def forget_log(self, log_number: int) -> None:
+        """Drop a log from the cache."""
+        self._names.pop(log_number, None)
+
+    def forget(self) -> None:
+        """Clear the cache, but keep the buffered rows."""
+        self._names.clear()
 
     def flush(self) -> None:
         """Write the buffered attempts to the database."""
@@ -106,20 +127,23 @@ class SqlStepTables:
     def newest(self, log: LogRecord, name: str) -> StepRecord | None:
         if (buffered := self.buffered.get((log.number, name))) is not None:
             return buffered
+        if (names := self._names.get(log.number)) is not None and hash(name) not in names:
+            return None
         for link, up_to in self.lineage(log):
-            row = self._sql.row(
+            rows = self._sql.look_up(
                 f"SELECT {STEP_COLUMNS} FROM steps AS s WHERE log = ? AND name = ? AND begun_seq <= ?"  # noqa: S608
                 " ORDER BY attempt DESC LIMIT 1",
                 (link.number, name, up_to),
             )
-            if row is not None:
-                found, record = step_of(self._sql, row, up_to)
+            if rows:
+                found, record = step_of(self._sql, rows[0], up_to)
                 self._check("a step", (found, record.name) == (link.number, name))
                 return record
         return None
 
     def old_effect_origin(self, log: LogRecord, name: str) -> int:
-        if not log.parent and self._sql.row("SELECT 1 FROM branches WHERE parent = ?", (log.number,)) is None:
+        query = "SELECT 1 FROM branches WHERE parent = ? LIMIT 1"
+        if log.number in self._names or not (log.parent or self._sql.look_up(query, (log.number,))):
             return 0  # it has no other branch; this saves writing the buffered rows
         self._flush()
         row = self._sql.row(
@@ -135,6 +159,10 @@ class SqlStepTables:
             older, record = sorted((other, record), key=lambda each: each.attempt)
             self._sql.execute(_STEP_UPSERT, _step_row(log_number, older))
         self.buffered[log_number, record.name] = record
+        if (names := self._names.get(log_number)) is not None:
+            names.add(hash(record.name))
+            if len(names) > _NAMES_KEPT:
+                self.forget_log(log_number)
 
     def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord]:
         self._flush()

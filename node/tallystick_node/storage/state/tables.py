@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from tallystick._model.names import QUESTIONS
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.idempotency import KEPT
@@ -18,6 +19,7 @@ from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEve
 from tallystick_node.core.state_machine import AgentEvent, Event, PlainEvent
 from tallystick_node.core.steps import StepRecord
 from tallystick_node.core.types import MAIN, Idempotency, LogRecord, RememberedKey, Target
+from tallystick_node.core.workflows.records import WorkflowEvent
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, key_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection, Value
@@ -25,6 +27,7 @@ from tallystick_node.storage.state.access import SqlAccessTables
 from tallystick_node.storage.state.agent_deletions import SqlAgentDeletionTables
 from tallystick_node.storage.state.ancestry import ancestry, checkpoint_named
 from tallystick_node.storage.state.branches import BRANCH_INSERT, SqlBranchTables, branch_row
+from tallystick_node.storage.state.buffered_runs import BufferedRuns
 from tallystick_node.storage.state.caches import HeadCache, KeyCache, LogCache
 from tallystick_node.storage.state.causality import SqlObservationTables
 from tallystick_node.storage.state.checkpoint_deletions import SqlCheckpointDeletionTables
@@ -32,7 +35,14 @@ from tallystick_node.storage.state.checkpoints import CHECKPOINT_INSERT, checkpo
 from tallystick_node.storage.state.contexts import SqlContextTables
 from tallystick_node.storage.state.copies import SqlCopyTables
 from tallystick_node.storage.state.erasures import SqlErasureTables, hashed_key
-from tallystick_node.storage.state.events import MUTATION, StoredEvent, encode_event, find_event, insert_events
+from tallystick_node.storage.state.events import (
+    MUTATION,
+    StoredEvent,
+    encode_event,
+    encode_plain_event,
+    find_event,
+    insert_events,
+)
 from tallystick_node.storage.state.leases import SqlLeaseTables, load_epoch_floor
 from tallystick_node.storage.state.logs import (
     LOG_SELECT,
@@ -55,11 +65,6 @@ from tallystick_node.storage.state.steps import SqlStepTables
 from tallystick_node.storage.state.teams import SqlTeamTables
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
-_NO_LOG: Final = 0
-
-_NO_NAMES: Final = (None, None, None)
-"""Names in the checksum of an event that belongs to no log."""
-
 _NOT_STORED: Final = StoredLog(LogRecord(0, Target("", "")), SnapshotPositions())
 
 
@@ -76,6 +81,7 @@ class BufferedRows(NamedTuple):
     position: int
     last_log: int
     agents: int
+    runs: BufferedRuns
 
 
 class SqlTables:
@@ -90,6 +96,7 @@ class SqlTables:
         self._logs: dict[Target, StoredLog] = {}
         self._keys: dict[tuple[int, str], tuple[int, RememberedKey]] = {}
         self._logs_with_keys: set[int] = set()  # of `_keys`, so that loading the keys of other logs needs no scan
+        self._has_buffered_questions = self._has_deletions = False
         self._keys_in_use = KeyCache(self._keys_of)
         self.contexts = SqlContextTables(sql)
         self.leases = SqlLeaseTables(sql)
@@ -102,7 +109,7 @@ class SqlTables:
         self.branches = SqlBranchTables(sql, self.flush, self._head_position)
         self.retention = SqlRetentionTables(sql, self, self.steps, self.merges)
         self.receipts = SqlReceiptTables(sql)
-        self.agent_deletions = SqlAgentDeletionTables(sql, self.flush)
+        self.agent_deletions = SqlAgentDeletionTables(sql, self.flush, self._flush_logs_with)
         self.checkpoint_deletions = SqlCheckpointDeletionTables(sql, self)
         self.copies = SqlCopyTables(sql, self)
         self.access = SqlAccessTables(sql, self.flush)
@@ -127,6 +134,7 @@ class SqlTables:
             self.position,
             self.last_log,
             self.agents,
+            self.workflows.buffered.copy(),
         )
 
     def reset(self, buffered: BufferedRows | None = None) -> None:
@@ -134,15 +142,18 @@ class SqlTables:
         self._cache.clear()
         self.heads.clear()
         self._keys_in_use.clear()
+        self._has_deletions = self._sql.row("SELECT 1 FROM deletions LIMIT 1") is not None
         self.schemas.reset()
         self.access.reset()
         self.erasures.reset()
         self.workflows.reset()
+        self.steps.forget()
         self.leases.forget()
         self.leases.epoch_floor = load_epoch_floor(self._sql)
         if buffered is None:
             meta, held_count = load_meta(self._sql), self.leases.count_held()
-            buffered = BufferedRows([], 0, {}, {}, {}, {}, held_count, meta.position, meta.last_log, meta.agents)
+            counters = held_count, meta.position, meta.last_log, meta.agents
+            buffered = BufferedRows([], 0, {}, {}, {}, {}, *counters, BufferedRuns())
         self.put_back(buffered)
 
     def put_back(self, buffered: BufferedRows) -> None:
@@ -150,12 +161,15 @@ class SqlTables:
         self._events, self.buffered_bytes = buffered.events, buffered.size_bytes
         self._logs, self._keys, self.steps.buffered = buffered.logs, buffered.keys, buffered.steps
         self._logs_with_keys = {log for log, _ in buffered.keys}
+        self._has_buffered_questions = any(target.agent.startswith(QUESTIONS) for target in buffered.logs)
+        self.workflows.put_back(buffered.runs)
         self.leases.put_back(buffered.leases, buffered.held_count)
         self.position, self.last_log, self.agents = buffered.position, buffered.last_log, buffered.agents
 
     def flush(self) -> None:
         """Write buffered rows to the database."""
         self._sql.prepare()
+        self.workflows.flush()
         self.leases.flush()
         self.steps.flush()
         self.buffered_bytes = 0
@@ -173,6 +187,7 @@ class SqlTables:
         if self._logs:
             self._sql.execute_many(LOG_UPSERT, [log_row(stored) for stored in self._logs.values()])
             self._logs.clear()
+        self._has_buffered_questions = False
 
     def log(self, target: Target) -> LogRecord | None:
         stored = self._stored(target)
@@ -219,14 +234,14 @@ class SqlTables:
 
     def save_log(self, log: LogRecord, document: EditableState) -> None:
         if log.number > self.last_log:
+            self.steps.note_new_log(log)
             self.last_log = log.number
             self.agents += log.target.branch == MAIN
         before = self._stored(log.target) or _NOT_STORED
         head_position = log.position if log.seq > before.record.seq else before.head_position
         stored = StoredLog(log, write_if_due(self._sql, log, document, before.marks), head_position)
-        self._cache.put_record(stored)
+        self._save(stored)
         self._cache.put_document(log.number, document)
-        self._logs[log.target] = stored
 
     def save_record(self, log: LogRecord) -> None:
         """Change the record of a log that has no new mutation. The position of its newest one is looked up again."""
@@ -240,7 +255,13 @@ class SqlTables:
 
     def _save(self, stored: StoredLog) -> None:
         self._cache.put_record(stored)
-        self._logs[stored.record.target] = stored
+        self._logs[target := stored.record.target] = stored
+        self._has_buffered_questions |= target.agent.startswith(QUESTIONS)
+
+    def _flush_logs_with(self, prefix: str) -> None:
+        """Write the buffered rows if a log among them may have this prefix. Each run asks for its questions."""
+        if self._has_buffered_questions or not prefix.startswith(QUESTIONS):
+            self.flush()
 
     def add_mutations(self, log_number: int, events: Sequence[MutationEvent]) -> None:
         names, rows, size_bytes = checksum_names(events[0].actor, *events[0].target), self._events, 0
@@ -295,10 +316,10 @@ class SqlTables:
         gathered = self._keys.get((log_number, key))
         if gathered is not None:
             return gathered[1]
-        row = self._sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", (log_number, key))
-        if row is None:
+        rows = self._sql.look_up("SELECT * FROM keys WHERE log = ? AND key = ?", (log_number, key))
+        if not rows:
             return None
-        *columns, stored = row
+        *columns, stored = rows[0]
         check_sum(self._sql.path, f"log {log_number}: the key {key!r}", stored, *columns)
         return RememberedKey(*columns[3:])
 
@@ -312,6 +333,7 @@ class SqlTables:
         self.agents -= 1
 
     def add_branch(self, log: LogRecord, event: ForkedEvent) -> None:
+        self.steps.forget_log(log.parent)
         self._sql.execute(BRANCH_INSERT, branch_row(log))
         self.add_log(log, marks_of_branch(log))
         self.add_log_event(log.number, event)
@@ -323,11 +345,8 @@ class SqlTables:
         self._add_deletion(log, event, idempotency)
 
     def deletion_count(self, target: Target) -> int:
-        row = self._sql.row(
-            "SELECT count(*) FROM deletions WHERE namespace = ? AND agent = ? AND branch = ? AND key IS NOT NULL",
-            (target.namespace, target.agent, MAIN),
-        )
-        return int(row[0]) if row is not None else 0
+        query = "SELECT count(*) FROM deletions WHERE namespace = ? AND agent = ? AND branch = ? AND key IS NOT NULL"
+        return int(self._sql.look_up(query, (target.namespace, target.agent, MAIN))[0][0]) if self._has_deletions else 0
 
     def deletion(self, target: Target, key: str) -> tuple[DeletedEvent | BranchDeletedEvent, bytes] | None:
         keys = (key, hashed_key(key))
@@ -346,7 +365,10 @@ class SqlTables:
         return event, columns[-1]
 
     def add_event(self, event: PlainEvent) -> None:
-        self._events.append(encode_event(_NO_LOG, event, checksum_names(event.actor, *_NO_NAMES)))
+        if type(event) is WorkflowEvent:  # Only the newest one is stored.
+            self.workflows.buffered.event = event
+        else:
+            self._events.append(encode_plain_event(event))
         self.position = event.position
 
     def add_log_event(self, log_number: int, event: AgentEvent) -> None:
@@ -359,7 +381,8 @@ class SqlTables:
         return stored.head_position if stored is not None and stored.record.hash == log.hash else 0
 
     def _keys_of(self, log_number: int, limit: int | None) -> list[str]:
-        rows = self._sql.rows("SELECT key FROM keys WHERE log = ? AND key < ? LIMIT ?", (log_number, KEPT, limit or -1))
+        query = "SELECT key FROM keys WHERE log = ? AND key < ? LIMIT ?"
+        rows = self._sql.look_up(query, (log_number, KEPT, limit or -1))
         buffered = self._keys if log_number in self._logs_with_keys else ()
         return [row[0] for row in rows] + [key for log, key in buffered if log == log_number]
 
@@ -375,6 +398,7 @@ class SqlTables:
             "INSERT INTO deletions VALUES (?, ?, ?, ?, ?, ?, ?)",
             _summed((event.position, *event.target, key, fingerprint)),
         )
+        self._has_deletions = True
         self.add_log_event(log.number, event)
 
     def _stored(self, target: Target) -> StoredLog | None:
@@ -383,11 +407,11 @@ class SqlTables:
             return found
         if self._cache.is_absent(target):
             return None
-        row = self._sql.row(f"{LOG_SELECT} WHERE namespace = ? AND agent = ? AND branch = ?", tuple(target))
-        if row is None:
+        rows = self._sql.look_up(f"{LOG_SELECT} WHERE namespace = ? AND agent = ? AND branch = ?", tuple(target))
+        if not rows:
             self._cache.put_absent(target)
             return None
-        stored = log_of(self._sql, row)
+        stored = log_of(self._sql, rows[0])
         if stored.record.target != target:
             raise DatabaseDamagedError(self._sql.path, f"a lookup of {target} returned {stored.record.target}")
         self._cache.put_record(stored)

@@ -1,9 +1,14 @@
-"""Reads and writes single rows of `workflow_schema`, with their checksums, caches and the hash of a command."""
+"""Reads and writes single rows of `workflow_schema`, with their checksums, caches and the hash of a command.
+
+Runs, their texts and the counters are buffered. Any statement writes them first (`SqliteConnection.before_use`), except
+for a look-up, which the commands of an ordinary run use instead. All other rows are written at once.
+"""
 # ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
 
 import hashlib
+from bisect import insort
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, cast
@@ -12,7 +17,8 @@ from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import Cancel, RunRecord, RunStatus
 from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
-from tallystick_node.storage.sqlite import SqliteConnection, Value
+from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
+from tallystick_node.storage.state.buffered_runs import BufferedRuns
 from tallystick_node.storage.state.due_rows import DueRows
 from tallystick_node.storage.state.permits import SqlPermitTables
 from tallystick_node.storage.state.workflow_schema import (
@@ -24,9 +30,15 @@ from tallystick_node.storage.state.workflow_schema import (
 )
 
 AGENT: Final = "namespace = ? AND agent = ?"
+IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {AGENT} AND status < 4"
+QUEUE_ORDER: Final = "ORDER BY has_turn DESC, due_unix_ms, number"
 _LOSSES_KEPT: Final = 10_000
 _ANSWERS_KEPT: Final = 256
 _RUNS_KEPT: Final = 2048
+_QUEUES_KEPT: Final = 2048
+_SHORT_QUEUE: Final = 8
+"""The unended runs of an agent are cached if it has at most so many."""
+_OFTEN_EMPTY: Final = ("run_waits", "messages", "budgets")
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
 
@@ -51,6 +63,7 @@ class WorkflowRows:
         flush: writes buffered rows to the database.
 
     Attributes:
+        buffered: the rows that are not in the database yet.
         may_have_pending: whether cancels or wake-ups may be pending. It saves two queries after most changes, and
             whoever finds that there are none clears it.
         new_conditions: the namespaces and texts of the conditions that were stored since a listener last took them.
@@ -62,15 +75,20 @@ class WorkflowRows:
         self._sql = sql
         self._flush = flush
         self._counters = _Counters()
+        self._newest_run = 0
+        """No run has a higher number."""
         self._changes: list[bytes] = []
         self._records = OrderedDict[int, RunRecord]()
         self._records_by_id: dict[tuple[str, str, str], RunRecord] = {}
+        self._queues = OrderedDict[tuple[str, str], list[RunRecord]]()
+        self._empty_tables = set[str]()
+        self.buffered = BufferedRuns()
         self._due_rows = DueRows(sql)
         self.permits: Final = SqlPermitTables(sql, self._select, self._put, self._delete, self._note)
         self._answers: dict[object, object] = {}
         self._answered_at = 0
         self._changed_agents: dict[Target, set[WorkerNews]] | None = {}
-        self.exist = self.may_have_pending = self.may_have_budgets = self._is_linked = False
+        self.exist = self.may_have_pending = self._is_linked = False
         self.woken = 0
         self.new_conditions: Final = set[tuple[str, str]]()
         self.lost_workers: Final = deque[tuple[RunRecord, bool]](maxlen=_LOSSES_KEPT)
@@ -82,16 +100,40 @@ class WorkflowRows:
         self.exist = self.may_have_pending = stage > Stage.UNUSED
         self._is_linked = stage is Stage.LINKED
         self.permits.reset()
-        self.may_have_budgets = self._sql.row("SELECT 1 FROM budgets LIMIT 1") is not None
+        self._empty_tables = {each for each in _OFTEN_EMPTY if not self._sql.row(f"SELECT 1 FROM {each} LIMIT 1")}
+        self._queues.clear()
         self._records.clear()
         self._records_by_id.clear()
         self._due_rows.forget()
         self._answers.clear()
         rows = self._select("workflows", "")
         self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
+        self._newest_run = self._counters.last_number
         self.woken = 0
         self._changes.clear()
         self.lost_workers.clear()
+
+    def put_back(self, buffered: BufferedRuns) -> None:
+        """Restore the buffered rows of a transaction that was rolled back."""
+        self.buffered = buffered
+        self._answers.clear()
+        for run in buffered.runs.values():
+            self._remember(run)
+        if buffered.counters:
+            self._counters = _Counters(*buffered.counters[1:-1])
+            self._newest_run = self._counters.last_number
+
+    def flush(self) -> None:
+        """Write the buffered rows to the database."""
+        buffered, self.buffered = self.buffered, BufferedRuns()
+        for run in buffered.runs.values():
+            if run.ready_unix_ms:
+                self._due_rows.note_run(run)
+        buffered.write(self._sql)
+
+    @property
+    def may_have_budgets(self) -> bool:
+        return "budgets" not in self._empty_tables
 
     def create(self) -> None:
         if not self.exist:
@@ -112,16 +154,19 @@ class WorkflowRows:
         return self._counters.last_number
 
     def next_number(self) -> int:
-        self._counters = self._counters._replace(last_number=self._counters.last_number + 1)
-        return self._counters.last_number
+        last_number, last_event, is_paused = self._counters
+        self._counters = _Counters(last_number + 1, last_event, is_paused)
+        return last_number + 1
 
     def end_command(self, position: int) -> bytes | None:
         if not self._changes:
             return None
-        self._flush()
-        self._sql.execute("DELETE FROM events WHERE position = ?", (self._counters.last_event,))
-        self._counters = self._counters._replace(last_event=position)
-        self._put("workflows", (1, *self._counters))
+        (last_number, last_event, is_paused), buffered = self._counters, self._to_buffer()
+        if buffered.event is None:
+            buffered.stored_event = last_event
+        self._counters = _Counters(last_number, position, is_paused)
+        row = (1, *self._counters)
+        buffered.counters = (*row, self._record_change("workflows", row))
         hash_ = hashlib.sha256(b"".join(self._changes)).digest()
         self._changes.clear()
         self.woken = 0
@@ -137,7 +182,7 @@ class WorkflowRows:
 
     def run_numbered(self, number: int) -> RunRecord | None:
         run = self._records.get(number)
-        if run is None and number and (rows := self._select("runs", "WHERE number = ?", number)):
+        if run is None and number and (rows := self._look_up("runs", "WHERE number = ?", number)):
             run = RunRecord._make(rows[0])
             run = run._replace(
                 status=RunStatus(run.status),
@@ -149,17 +194,64 @@ class WorkflowRows:
         return run
 
     def _repeated[T](self, query: Callable[..., T], *arguments: object) -> T:
-        """Run a query, unless no row has changed since its last answer. Workers and steps ask the same many times."""
-        if self._answered_at != self._sql.changed_rows or len(self._answers) >= _ANSWERS_KEPT:
+        """Run a look-up, unless no stored row has changed since its last answer. Workers ask the same many times."""
+        if (changed_rows := self._sql.changed_rows) != self._answered_at or len(self._answers) >= _ANSWERS_KEPT:
             self._answers.clear()
-            self._answered_at = self._sql.changed_rows
+            self._answered_at = changed_rows
         if (key := (query, arguments)) not in self._answers:
             self._answers[key] = query(*arguments)
         return cast("T", self._answers[key])
 
+    def _rows(self, query: str, *values: Value) -> list[Row]:
+        self._sql.prepare()
+        return self._repeated(self._sql.look_up, query, values)
+
     def _runs(self, which: str, *values: Value) -> list[RunRecord]:
-        numbers = self._repeated(self._sql.rows, f"SELECT number FROM runs {which}", values)
-        return [self._indexed(number) for (number,) in numbers]
+        return [self._indexed(number) for (number,) in self._rows(f"SELECT number FROM runs {which}", *values)]
+
+    def _stored_runs(self, which: str, *values: Value) -> list[RunRecord]:
+        """Return the runs that the database finds, except for the buffered ones, which may no longer match."""
+        numbers = self._repeated(self._sql.look_up, f"SELECT number FROM runs {which}", values)
+        return [self._indexed(number) for (number,) in numbers if number not in self.buffered.runs]
+
+    def _short_queue(self, target: Target) -> list[RunRecord] | None:
+        """Return the unended runs of an agent in their order, or None if they are too many to be cached."""
+        if (queue := self._queues.get(names := target[:2])) is None:
+            if names in self.buffered.agents:
+                self._sql.prepare()
+            query = f"SELECT number FROM runs {IN_QUEUE} {QUEUE_ORDER} LIMIT {_SHORT_QUEUE + 1}"
+            if len(numbers := self._sql.look_up(query, names)) > _SHORT_QUEUE:
+                return None
+            queue = self._queues[names] = [self._indexed(number) for (number,) in numbers]
+            if len(self._queues) > _QUEUES_KEPT:
+                self._queues.popitem(last=False)
+        return queue
+
+    def _buffer_run(self, run: RunRecord) -> RunRecord | None:
+        """Add or change a run, and return it as it was before."""
+        number, names = run.number, (run.namespace, run.agent)
+        is_new = number > self._newest_run
+        before = None if is_new else self.run_numbered(number)
+        self._newest_run = max(self._newest_run, number)
+        row = [int(each) if isinstance(each, int) else each for each in run]
+        buffered = self._to_buffer()
+        if before is not None and number not in buffered.runs:
+            buffered.stored[number] = before
+        buffered.runs[number], buffered.rows[number] = run, (*row, self._record_change("runs", row))
+        buffered.agents.add(names)
+        self._remember(run)
+        if (queue := self._queues.get(names)) is not None:
+            queue = self._queues[names] = [each for each in queue if each.number != number]
+            if run.status < RunStatus.DONE:
+                insort(queue, run, key=_place_in_queue)
+            if len(queue) > _SHORT_QUEUE:
+                del self._queues[names]
+        return before
+
+    def _to_buffer(self) -> BufferedRuns:
+        """Return the buffer in order to add rows, which the next statement writes first."""
+        self._sql.before_use = self.flush
+        return self.buffered
 
     def _indexed(self, number: int) -> RunRecord:
         if (run := self.run_numbered(number)) is None:
@@ -168,8 +260,12 @@ class WorkflowRows:
 
     def _remember(self, run: RunRecord) -> None:
         self._records[run.number] = self._records_by_id[run.namespace, run.agent, run.id] = run
-        if len(self._records) > _RUNS_KEPT:
-            self._forget(next(iter(self._records)))
+        self._records.move_to_end(run.number)
+        while len(self._records) > _RUNS_KEPT + len(self.buffered.runs):
+            if (oldest := next(iter(self._records))) in self.buffered.runs:  # No look-up would find it.
+                self._records.move_to_end(oldest)
+            else:
+                self._forget(oldest)
 
     def _forget(self, number: int) -> None:
         if (run := self._records.pop(number, None)) is not None:
@@ -180,16 +276,22 @@ class WorkflowRows:
 
     def _select(self, table: str, which: str, *values: Value) -> list[list[Any]]:
         """Return rows without their checksums, which are verified."""
-        rows = self._sql.rows(f"SELECT * FROM {table} {which}", values)
+        self._sql.prepare()
+        return self._look_up(table, which, *values)
+
+    def _look_up(self, table: str, which: str, *values: Value) -> list[list[Any]]:
+        """As `_select`, for a query that no buffered row affects."""
+        rows = () if table in self._empty_tables else self._sql.look_up(f"SELECT * FROM {table} {which}", values)
         return [checked_row(self._sql, table, row) for row in rows]
 
     def _number(self, query: str, *values: Value) -> int:
-        row = self._repeated(self._sql.row, query, values)
-        return 0 if row is None else int(row[0])
+        rows = self._rows(query, *values)
+        return int(rows[0][0]) if rows else 0
 
     def _put(self, table: str, row: Sequence[Value]) -> None:
         total = self._record_change(table, row)
         self._sql.execute(f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(row)}?)", (*row, total))
+        self._empty_tables.discard(table)
 
     def _record_change(self, table: str, row: Sequence[Value]) -> int:
         """Add a row to the hash of the command, and return its checksum."""
@@ -206,3 +308,7 @@ class WorkflowRows:
             self._changed_agents.setdefault(target, set()).update(news)
             if len(self._changed_agents) > _CHANGED_KEPT:
                 self._changed_agents = None
+
+
+def _place_in_queue(run: RunRecord) -> tuple[bool, int, int]:
+    return not run.has_turn, run.due_unix_ms, run.number

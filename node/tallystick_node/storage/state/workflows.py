@@ -23,16 +23,15 @@ from tallystick_node.core.workflows.records import (
 from tallystick_node.storage.limits import COUNTED_WORKFLOWS
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
-from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS
+from tallystick_node.storage.state.due_rows import DUE_SCHEDULES
 from tallystick_node.storage.state.due_work import DueWork
 from tallystick_node.storage.state.inboxes import Inboxes
 from tallystick_node.storage.state.run_listings import RunListings
 from tallystick_node.storage.state.run_output import RunOutput
 from tallystick_node.storage.state.run_waits import LINKS, RunWaits
-from tallystick_node.storage.state.workflow_rows import AGENT, WorkerNews
+from tallystick_node.storage.state.workflow_rows import AGENT, IN_QUEUE, QUEUE_ORDER, WorkerNews
 from tallystick_node.storage.state.workflow_schema import TABLES_OF_AGENTS, TABLES_OF_RUNS
 
-_IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {AGENT} AND status < 4"
 _OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
 _OPEN_CHILD: Final = (
     "SELECT 1 FROM runs AS child INDEXED BY runs_by_parent WHERE child.status < 4 AND child.parent > 0 AND child.parent"
@@ -54,66 +53,94 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
 
     def run(self, target: Target, run_id: str) -> RunRecord | None:
         names = (target.namespace, target.agent, run_id)
-        return self._records_by_id.get(names) or self._run(f"WHERE {AGENT} AND id = ?", *names)
+        if (run := self._records_by_id.get(names)) is not None:
+            return run
+        rows = self._sql.look_up(f"SELECT number FROM runs WHERE {AGENT} AND id = ?", names)
+        return self._indexed(rows[0][0]) if rows else None
 
     def run_with_token(self, token: str) -> RunRecord | None:
-        return self._run("WHERE token = ?", token)
+        buffered = [run for run in self.buffered.runs.values() if run.token == token]
+        return min([*self._stored_runs("WHERE token = ?", token), *buffered], default=None)
 
     def newest_like(self, target: Target, fingerprint: bytes, due_unix_ms: int | None = None) -> RunRecord | None:
         like = "fingerprint = ? AND (has_turn OR NOT has_timer OR due_unix_ms <= ?)"
         values = (*target[:2], fingerprint, MAX_INTEGER if due_unix_ms is None else due_unix_ms)
-        unended = self._run(f"{_IN_QUEUE} AND {like} ORDER BY number LIMIT 1", *values)
+        unended = self._run(f"{IN_QUEUE} AND {like} ORDER BY number LIMIT 1", *values)
         newest = f"INDEXED BY runs_by_arguments WHERE {AGENT} AND {like} ORDER BY number DESC LIMIT 1"
         return unended or self._run(newest, *values)
 
     def unended(self, target: Target, limit: int) -> Sequence[RunRecord]:
-        return self._runs(f"{_IN_QUEUE} ORDER BY has_turn DESC, due_unix_ms, number LIMIT ?", *target[:2], limit)
+        if (queue := self._short_queue(target)) is not None:
+            return queue[:limit]
+        return self._runs(f"{IN_QUEUE} {QUEUE_ORDER} LIMIT ?", *target[:2], limit)
 
     def fruitless_run(self, target: Target) -> RunRecord | None:
-        return self._run(f"{_IN_QUEUE} AND has_turn = 1 AND status = 2 AND fruitless > 0", *target[:2])
+        for run in self.unended(target, 1):
+            if run.fruitless and run.status is RunStatus.RUNNING:
+                return run
+        return None
 
     def has_runs(self, target: Target) -> bool:
         return bool(self._number(f"SELECT 1 FROM runs WHERE {AGENT} LIMIT 1", *target[:2]))
 
     def count_unended(self, target: Target) -> int:
-        return self._number(f"SELECT count(*) FROM runs {_IN_QUEUE}", *target[:2])
+        if (queue := self._short_queue(target)) is not None:
+            return len(queue)
+        return self._number(f"SELECT count(*) FROM runs {IN_QUEUE}", *target[:2])
 
     def last_due_unix_ms(self, target: Target) -> int:
-        which = f"{_IN_QUEUE} AND has_turn = 0 AND has_timer = 0"
+        if (queue := self._short_queue(target)) is not None:
+            return max([run.due_unix_ms for run in queue if not (run.has_turn or run.has_timer)], default=0)
+        which = f"{IN_QUEUE} AND has_turn = 0 AND has_timer = 0"
         return self._number(f"SELECT due_unix_ms FROM runs {which} ORDER BY due_unix_ms DESC LIMIT 1", *target[:2])
 
     def ready_of(self, target: Target) -> RunRecord | None:
+        if (queue := self._short_queue(target)) is not None:
+            return min([run for run in queue if run.ready_unix_ms], default=None)
         return self._run(
             f"INDEXED BY runs_ready_by_agent WHERE {AGENT} AND has_timer IN (0, 1) AND ready_unix_ms > 0", *target[:2]
         )
 
     def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:
-        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND claim = ? ORDER BY number", holder, claim)))
+        return [run for run in self._running(holder, "AND claim = ?", claim) if run.claim == claim and work.covers(run)]
 
     def cancelled_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
         """Return the runs that a worker executes and that are to be cancelled."""
-        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND cancel > 0 ORDER BY number", holder)))
+        return [run for run in self._running(holder, "AND cancel > 0") if run.cancel and work.covers(run)]
 
     def recovered_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
-        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND fruitless > 0 ORDER BY number", holder)))
+        return [run for run in self._running(holder, "AND fruitless > 0") if run.fruitless and work.covers(run)]
 
     def is_busy(self, holder: str) -> bool:
         return bool(self._number(f"SELECT 1 FROM runs {_OF_HOLDER} LIMIT 1", holder))
+
+    def _running(self, holder: str, which: str, *values: Value) -> list[RunRecord]:
+        """Return a worker's stored runs that meet a condition, and all its buffered ones, by number."""
+        buffered = [
+            run for run in self.buffered.runs.values() if run.status is RunStatus.RUNNING and run.holder == holder
+        ]
+        return sorted(self._stored_runs(f"{_OF_HOLDER} {which}", holder, *values) + buffered)
 
     def note_lost_worker(self, run: RunRecord, *, has_expired: bool) -> None:
         self.lost_workers.append((run, has_expired))
 
     def note_end(self, run: RunRecord, status: RunStatus) -> None:
         name = run.namespace, run.workflow
-        self.ends[name] = self.ends.pop(name, Counter())
+        self.ends[name] = self.ends.pop(name, None) or Counter()
         self.ends[name][status] += 1
         if len(self.ends) > COUNTED_WORKFLOWS:
             del self.ends[next(iter(self.ends))]
 
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
-        query = "SELECT DISTINCT holder FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ? LIMIT ?"
-        return [row[0] for row in self._repeated(self._sql.rows, query, (namespace, limit))]
+        query = """SELECT holder, count(*) FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ?
+            GROUP BY holder LIMIT ?"""
+        counts = dict(self._repeated(self._sql.look_up, query, (namespace, limit + len(self.buffered.stored))))
+        for runs, added in ((self.buffered.stored, -1), (self.buffered.runs, 1)):
+            for run in runs.values():
+                if run.status is RunStatus.RUNNING and run.namespace == namespace:
+                    counts[run.holder] = counts.get(run.holder, 0) + added
+        return sorted([holder for holder, count in counts.items() if count > 0])[:limit]
 
     def first_pending_cancel(self, parent: int = 0) -> PendingCancel | None:
         which = "WHERE parent BETWEEN ? AND ? ORDER BY parent LIMIT 1"
@@ -157,20 +184,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         return self._runs(f"INDEXED BY {which} status >= 4 AND ended_unix_ms < ? {order}", before_unix_ms, limit)
 
     def save_run(self, run: RunRecord) -> None:
-        row = [int(each) if isinstance(each, int) else each for each in run]
-        if (before := self._records.get(run.number)) is None:
-            self._put("runs", row)
-        else:  # SQLite rewrites only the indexes of the columns that an update names.
-            changed = {name: new for name, old, new in zip(run._fields, before, row, strict=True) if old != new}
-            changed["sum"] = self._record_change("runs", row)
-            update = f"UPDATE runs SET {' = ?, '.join(changed)} = ? WHERE number = ?"
-            self._sql.execute(update, (*changed.values(), run.number))
-            self._forget(run.number)
-        self._remember(run)
-        if run.ready_unix_ms:
-            self._due_rows.note(TIMED_RUNS if run.has_timer else QUEUED_RUNS, run, run.ready_unix_ms)
-            if run.has_turn:
-                self._due_rows.note(BEGUN_RUNS[run.has_timer], run, run.ready_unix_ms)
+        before = self._buffer_run(run)
         is_for_all = bool(run.cancel or (before and before.cancel) or (run.has_timer and run.ready_unix_ms))
         is_news = is_for_all or before is None or before.ready_unix_ms or run.ready_unix_ms
         self._note(run.target, [WorkerNews(run.workflow, is_for_all)] if is_news else ())
@@ -189,7 +203,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         if not any(self._number(f"SELECT 1 FROM {table} WHERE {AGENT} LIMIT 1", *names) for table in TABLES_OF_AGENTS):
             return ()
         waits = f"run_waits WHERE namespace = runs.namespace AND kind = {WaitKind.RUN} AND name = CAST(number AS TEXT)"
-        query = f"SELECT number FROM runs {_IN_QUEUE} AND EXISTS (SELECT 1 FROM {waits}) ORDER BY number"
+        query = f"SELECT number FROM runs {IN_QUEUE} AND EXISTS (SELECT 1 FROM {waits}) ORDER BY number"
         awaited = [row[0] for row in self._sql.rows(query, names)]
         has_links = f"EXISTS (SELECT 1 FROM run_waits WHERE run = number AND {LINKS})"
         for (number,) in self._sql.rows(
@@ -200,6 +214,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {AGENT})", *names)
         for (number,) in self._sql.rows(f"SELECT number FROM runs WHERE {AGENT}", names):
             self._forget(number)
+        self._queues.pop(names, None)
         for table in ("runs", "schedules") if self.may_have_budgets else ():
             for (number,) in self._sql.rows(f"SELECT number FROM {table} WHERE {AGENT} ORDER BY number", names):
                 self.remove_budget(number)
@@ -236,17 +251,23 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         self._put("payload_releases", (target.namespace, time_unix_ms, target.agent))
 
     def text(self, number: int, which: Text) -> bytes:
-        rows = self._select("run_texts", "WHERE run = ? AND which = ?", number, int(which))
+        buffered = self.buffered
+        if (row := buffered.texts.get((number, which))) is not None:
+            return row[2]
+        if number in buffered.runs and number not in buffered.stored:
+            return b""
+        rows = self._look_up("run_texts", "WHERE run = ? AND which = ?", number, int(which))
         return bytes(rows[0][2]) if rows else b""
 
     def save_text(self, number: int, which: Text, text: bytes) -> None:
-        self._put("run_texts", (number, int(which), text))
+        row, buffered = (number, int(which), text), self._to_buffer()
+        buffered.texts[number, which] = (*row, self._record_change("run_texts", row))
+        buffered.text_bytes += len(text)
 
     # Budgets.
 
     def budget(self, number: int) -> Budget | None:
-        rows = self._select("budgets", "WHERE number = ?", number) if self.may_have_budgets else ()
-        return next(map(Budget._make, rows), None)
+        return next(map(Budget._make, self._look_up("budgets", "WHERE number = ?", number)), None)
 
     def budgeted_runs(self, target: Target) -> Sequence[int]:
         query = f"SELECT number FROM runs WHERE {AGENT} AND {_HAS_BUDGET} ORDER BY number"
@@ -255,7 +276,6 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
     def save_budget(self, budget: Budget) -> None:
         self.link_runs()
         self._put("budgets", [int(each) if isinstance(each, int) else each for each in budget])
-        self.may_have_budgets = True
 
     def remove_budget(self, number: int) -> None:
         if self.budget(number) is not None:  # As in `save_mark`.

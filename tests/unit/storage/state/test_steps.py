@@ -222,8 +222,7 @@ def test_steps_wait_for_a_later_commit_and_outlive_a_failed_one(tmp_path: Path) 
         assert committed_index(waiting) == 0
         with pytest.raises(DiskFullError):
             waiting.apply([(4, 1, [complete("y", result=b'"%b"' % (b"y" * 100_000)), begin_turn()], None)])
-        with waiting._committer.looking_up():
-            sql.execute("PRAGMA max_page_count = 100000")
+        sql.look_up("PRAGMA max_page_count = 100000")
         rest = [fail("y"), begin("x"), begin("z", agent="b"), delete_agent("b"), *history()]
         assert apply_each(waiting, *rest) == apply_each(each, *rest)
         assert listed(waiting) == listed(each)

@@ -1,0 +1,75 @@
+"""The rows of runs that are not in the database yet. A run that ends before they are written is inserted once."""
+# ruff: noqa: S608 - the statements are made of constants
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import compress
+from operator import ne
+from typing import Final
+
+import msgspec
+
+from tallystick_node.core.workflows.records import RunRecord, WorkflowEvent
+from tallystick_node.storage.sqlite import SqliteConnection, Value
+from tallystick_node.storage.state.events import encode_plain_event, insert_events
+
+_COLUMNS: Final = (*RunRecord._fields, "sum")
+_INSERT: Final = f"INSERT INTO runs VALUES ({', '.join('?' * len(_COLUMNS))})"
+
+
+class BufferedRuns(msgspec.Struct):
+    """What the commands since the last flush have changed. The rows have their checksums.
+
+    Attributes:
+        runs, rows: the changed runs by their numbers, as records and as rows.
+        stored: what the database has of those runs. New ones are missing.
+        agents: the namespaces and agents of those runs.
+        texts: the rows of `run_texts` by their keys, and `text_bytes` is their size.
+        counters: the row of `workflows`; empty if it has not changed.
+        event: the newest event of workflows, which replaces the one at the position `stored_event`.
+    """
+
+    runs: dict[int, RunRecord] = {}
+    rows: dict[int, tuple[Value, ...]] = {}
+    stored: dict[int, RunRecord] = {}
+    agents: set[tuple[str, str]] = set()
+    texts: dict[tuple[int, int], tuple[int, int, bytes, int]] = {}
+    text_bytes: int = 0
+    counters: tuple[int, ...] = ()
+    event: WorkflowEvent | None = None
+    stored_event: int = 0
+
+    def copy(self) -> BufferedRuns:
+        """Return a copy that later changes leave as it is."""
+        return msgspec.structs.replace(
+            self,
+            runs=self.runs.copy(),
+            rows=self.rows.copy(),
+            stored=self.stored.copy(),
+            agents=self.agents.copy(),
+            texts=self.texts.copy(),
+        )
+
+    def write(self, sql: SqliteConnection) -> None:
+        """Write all rows. After an error the caller rolls the transaction back."""
+        for statement, rows in self._statements().items():
+            sql.execute_many(statement, rows)
+        if self.texts:
+            sql.execute_many("INSERT OR REPLACE INTO run_texts VALUES (?, ?, ?, ?)", self.texts.values())
+        if self.counters:
+            sql.execute("INSERT OR REPLACE INTO workflows VALUES (?, ?, ?, ?, ?)", self.counters)
+        if self.event is not None:
+            sql.execute("DELETE FROM events WHERE position = ?", (self.stored_event,))
+            insert_events(sql, [encode_plain_event(self.event)])
+
+    def _statements(self) -> dict[str, list[tuple[Value, ...]]]:
+        found = defaultdict[str, list[tuple[Value, ...]]](list)
+        for number, row in self.rows.items():
+            if (stored := self.stored.get(number)) is None:
+                found[_INSERT].append(row)
+            else:  # SQLite rewrites only the indexes of the columns that an update names.
+                is_changed = [*map(ne, stored, row[:-1], strict=True), True]
+                update = f"UPDATE runs SET {' = ?, '.join(compress(_COLUMNS, is_changed))} = ? WHERE number = ?"
+                found[update].append((*compress(row, is_changed), number))
+        return found
