@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 
@@ -17,6 +18,11 @@ def captured(function: object) -> dict[str, object]:
             with suppress(ValueError):  # The variable has no value yet.
                 found[name] = cell.cell_contents
     return found
+
+
+def has_closure(function: Callable[..., object]) -> bool:
+    """Return whether `captured` can find anything in the function within any decorators."""
+    return getattr(inspect.unwrap(function), "__closure__", None) is not None
 
 
 def file_of(function: object) -> str:

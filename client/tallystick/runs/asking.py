@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
+from msgspec import structs
+
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.question_names import id_in_workflow
@@ -144,7 +146,7 @@ class Asking:
         effect = call.label if call.once_per is None else call.name.removeprefix(ONCE)
         question = self._question(name, f"Did {effect} happen? {why}", None)
         answer = await self._wait(call, question, None, None)
-        cause = replace(Origin.of(call.cause), outer=NO_SCOPE, effect="").cause
+        cause = structs.replace(Origin.of(call.cause), outer=NO_SCOPE, effect="").cause
         return await replay.log.step(name, returning(answer), repeats=True, cause=cause)
 
     def _question(self, name: str, value: JSON, schema: JSON) -> Question:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+import msgspec
+from msgspec import field
+
 from tallystick._model.json import JSON
-from tallystick.runs.identity import CHILD
-from tallystick.runs.labels import is_of_program
+from tallystick.runs.identity import CHILD, twin_modules
 
 if TYPE_CHECKING:
     from tallystick.runs.former_calls import Values
@@ -19,8 +20,7 @@ if TYPE_CHECKING:
     from tallystick.runs.step_function import StepCall
 
 
-@dataclass(slots=True, eq=False)
-class Call:
+class Call(msgspec.Struct, eq=False):
     """One call in a run. Its caller sets the first group of fields, and the replay fills in the second.
 
     Attributes:
@@ -28,8 +28,9 @@ class Call:
         name: that of its stored step. The caller sets it only for a step that outlives the run.
         is_poll: it only looks whether a question has an answer.
         own_id: the id that the code has chosen for its question.
-        module, twins: the module of its function, and others that have a function of the same stored name.
+        module: that of its function, unless the step has a `name`.
         step: the function and the arguments of a step without `once_per`.
+        is_own_step: that step is the program's, and not an adapter's.
         values, digest_now: the objects in another call, and its digest for their JSON as that is now.
         effect: "" unless the call has an effect key or writes. It then stands for what the call acts on.
         arguments: for a step, a digest of each argument that is JSON, and of its `further_arguments`.
@@ -74,8 +75,8 @@ class Call:
     is_poll: bool = False
     own_id: str | None = None
     module: str = ""
-    twins: frozenset[str] = frozenset()
     step: StepCall | None = None
+    is_own_step: bool = False
     values: Values | None = None
     digest_now: Callable[[], str] | None = None
     effect: str = ""
@@ -92,7 +93,7 @@ class Call:
     is_exclusive: bool = False
 
     number: int = 0
-    work_numbers: tuple[int, ...] = ()
+    work_numbers: Sequence[int] = ()
     count: int = 0
     key: str = ""
     cause: str = ""
@@ -116,6 +117,12 @@ class Call:
     attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
     cleanups: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def twins(self) -> frozenset[str]:
+        """The other modules that have a function of the same stored name."""
+        step = self.step.step if self.step and self.module else None
+        return twin_modules(step.function, step.label) if step else frozenset()
 
     @property
     def has_outcome(self) -> bool:
@@ -157,7 +164,7 @@ class Call:
     def runs_program(self) -> bool:
         """Whether it is one of the program's own steps or tools."""
         if self.step:
-            return self.step.step.is_tool or is_of_program(self.caller.scope, self.label)
+            return self.step.step.is_tool or self.is_own_step
         return self.once_step is not None
 
     @property

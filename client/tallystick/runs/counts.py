@@ -16,7 +16,12 @@ class Counts:
 
     def next(self, digest: str) -> int:
         """Take the lowest count that is free."""
-        self.take_if_free(digest, count := self.lowest_free(digest))
+        count = self._lowest_free.get(digest, 1)
+        lowest = count + 1
+        while (digest, lowest) in self._taken_above:
+            self._taken_above.remove((digest, lowest))
+            lowest += 1
+        self._lowest_free[digest] = lowest
         return count
 
     def take_if_free(self, digest: str, count: int) -> bool:
@@ -24,11 +29,10 @@ class Counts:
         lowest = self.lowest_free(digest)
         if count < lowest or (digest, count) in self._taken_above:
             return False
-        self._taken_above.add((digest, count))
-        while (digest, lowest) in self._taken_above:
-            self._taken_above.remove((digest, lowest))
-            lowest += 1
-        self._lowest_free[digest] = lowest
+        if count == lowest:
+            self.next(digest)
+        else:
+            self._taken_above.add((digest, count))
         return True
 
     def release(self, digest: str, count: int) -> None:

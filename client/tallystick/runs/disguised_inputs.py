@@ -19,20 +19,18 @@ from tallystick.runs.refusals import refusal
 from tallystick.runs.step_function import StepCall
 
 _PLAIN: Final = (str, bytes, int, float, bool, list, tuple, dict)
-_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 def disguised_input(call: StepCall) -> str:
     """Return a problem if something that looks like an argument or a step's name doesn't identify its call, or ""."""
     step, function = call.step, call.step.function
-    if (name := step.owner_parameter) and _is_taken_for_owner(call, name):
+    if (name := step.parameters.owner) and _is_taken_for_owner(call, name):
         return f"its parameter `{name}` counts as the object of a method and not as an argument. Rename it"
     if step.name is not None:
         return ""
     if isinstance(function, partial) and any(type(each) in _PLAIN for each in function.args):
         return "the positional arguments of its partial don't count. Pass them by keyword, or give the step a name"
-    kinds = {each.kind for each in step.signature.parameters.values()}
-    if kinds and kinds <= {*_VARIADIC} and any(map(inspect.isfunction, captured(inspect.unwrap(function)).values())):
+    if step.parameters.are_variadic and any(map(inspect.isfunction, captured(inspect.unwrap(function)).values())):
         return "it has the name of a decorator's inner function. Use functools.wraps there, or give the step a name"
     return ""
 

@@ -17,13 +17,19 @@ class EndingForks:
         self._pid = os.getpid()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
-        if os.getpid() == self._pid or kind is GeneratorExit:  # A child may collect its parent's coroutines as garbage.
-            return
-        code = error.code if isinstance(error, SystemExit) else error
-        try:
-            if error is not None and not isinstance(code, int | None):
-                sys.excepthook(type(error), error, trace)
-            sys.stdout.flush()
-            sys.stderr.flush()
-        finally:
-            os._exit(code % 256 if isinstance(code, int) else int(code is not None))
+        if os.getpid() != self._pid:
+            end_fork(error, trace)
+
+
+def end_fork(error: BaseException | None, trace: TracebackType | None) -> None:
+    """Exit from a forked child that leaves such a block with this error, or without one."""
+    if type(error) is GeneratorExit:  # A child may collect its parent's coroutines as garbage.
+        return
+    code = error.code if isinstance(error, SystemExit) else error
+    try:
+        if error is not None and not isinstance(code, int | None):
+            sys.excepthook(type(error), error, trace)
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code % 256 if isinstance(code, int) else int(code is not None))

@@ -248,7 +248,7 @@ def _defaults(call: StepCall, arguments: dict[str, JSON]) -> _Defaults:
     defaults: _Defaults = defaultdict(list)
     for name, converted in arguments.items():
         _add_fields(call.arguments[name], converted, defaults)
-        parameter = call.step.accepts.parameters[name]
+        parameter = call.step.parameters.accepted.parameters[name]
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if not converted if is_variadic else _is_default(converted, parameter.default):
             defaults[None, name].append(arguments)

@@ -236,6 +236,7 @@ def call_key(digest: str, count: int, wait: int) -> str:
     return digest_of([digest, count, wait])
 
 
+@functools.lru_cache(maxsize=1000)
 def stored_label(label: str) -> str:
     """Return a label as it stands in the names of calls."""
     return _UNFIT.sub("-", label)[-LABEL_CHARS:]

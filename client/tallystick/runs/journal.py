@@ -143,6 +143,8 @@ class Journal:
         if scope.cursor is not None:
             return scope.cursor
         cursor = scope.cursor = Cursor()
+        if not self._history.ids:
+            return cursor
         notes, ids = self._notes, {scope.id, scope.first_id}
         failures = (each for scope_id in ids for each in self._failures.get(scope_id, ()))
         reopened = {name: seq for note, name, seq in failures if notes.get(note.kind, note.key) is not note}
@@ -244,11 +246,12 @@ class Journal:
             before_seq: where a cancel was stored that the call may get, so that no later call can come first.
         """
         scope = call.caller.scope
-        self._check_not_refused(scope)
+        if self.refusal:
+            self._check_not_refused(scope)
         if self.earlier_release:
             for name in self.earlier_release.recognize(call):
                 scope.record_call(name)
-        cursor = self.cursor(scope)
+        cursor = scope.cursor or self.cursor(scope)
         if not (cursor.required or cursor.spare) or self._is_exempt(call, cursor):
             return
         if call.has_outcome and not self.is_cut(call.name):
@@ -286,8 +289,9 @@ class Journal:
         Args:
             error: the one with which the code has ended.
         """
-        self._check_not_refused(scope)
-        if self.is_behind(scope, seq):
+        if self.refusal:
+            self._check_not_refused(scope)
+        if self._history.ids and self.is_behind(scope, seq):
             with scope.in_call(None):
                 await self._wait(scope, seq, None, error=error)
 
@@ -458,7 +462,7 @@ class Journal:
     # What this execution adds
 
     def call_is_made(self, call: Call) -> None:
-        """Record a call that has had its turn."""
+        """Record a call that has had its turn, in a run whose code has cut a call off."""
         if self.is_cut(call.name):
             self._notes.add(OPENED, _again_key(call.name), {})
         if (cuts := call.caller.scope.last_cuts) and not Origin.of(call.cause).in_handler:

@@ -105,9 +105,12 @@ class Types:
     def result_json(self, result: object) -> JSON:
         """Return what is stored for a result. If it won't come back equal, its shape says so, and `convert` raises."""
         try:
-            stored, wanted = to_json(result), self._annotation("return")
+            stored = to_json(result)
         except Invalid:
             return self._with_number_texts(result)
+        if stored is result and type(result) in SCALARS and self.is_json("return"):
+            return stored
+        wanted = self._annotation("return")
         shape, is_exact = ({}, False) if self.is_json("return") else self.shapes.shape_as(wanted, result, stored)
         if is_exact:
             return with_shape(stored, shape)
@@ -222,6 +225,8 @@ class Types:
             Invalid: it would differ from the value that was stored.
         """
         plain, shape = (value.value, value.shape) if isinstance(value, Shaped) else (value, {})
+        if not shape and self.is_json(name):
+            return plain
         try:
             restored = self.validate(name, value)
         except ValueError:

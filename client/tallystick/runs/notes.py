@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, with_code
 from tallystick.runs.identity import NOTE, call_name, call_parts
 from tallystick.runs.log import EarlierStep, RunLog, returning
@@ -115,7 +116,12 @@ class Note:
 
 
 class Notes:
-    """The notes of one run."""
+    """The notes of one run.
+
+    Attributes:
+        kinds: those of which it has or has had a note. Most runs have none, so their calls need not search.
+        unwritten: the notes that the next call of `write` stores.
+    """
 
     def __init__(self, run: str, log: RunLog) -> None:
         self.retried_failures: list[tuple[Note, float]] = []
@@ -123,9 +129,13 @@ class Notes:
         self._run = run
         self._log = log
         self._by_kind: dict[str, dict[str, Note]] = defaultdict(dict)
-        self._unwritten: dict[Note, None] = {}
-        self._writing = asyncio.Lock()
         self._last_number = 0
+        self.kinds: Final[set[str]] = set()
+        self.unwritten: Final[dict[Note, None]] = {}
+
+    @lazy
+    def _writing(self) -> asyncio.Lock:
+        return asyncio.Lock()
 
     async def load(self, steps: Iterable[EarlierStep]) -> list[Note]:
         """Read the notes among the steps of earlier executions. Return them all, also those that were forgotten."""
@@ -140,6 +150,7 @@ class Notes:
                 found.append(Note(step.name, _KINDS[label], key, value, step=step, was_sent=True))
         forgotten = {name: note.seq for note in found if note.kind != OBJECT for name in note.value.get("names", ())}
         self._by_kind.clear()
+        self.kinds.update(note.kind for note in found)
         for note in found:
             if note.name not in forgotten:
                 self._by_kind[note.kind][note.key] = note
@@ -183,15 +194,16 @@ class Notes:
         """Make a note, which the next call of `write` stores. `key` is a digest."""
         self._last_number += 1
         note = Note(call_name(self._run, NOTE + kind, key, self._last_number), kind, key, value, cause)
+        self.kinds.add(kind)
         self._by_kind[kind][key] = note
-        self._unwritten[note] = None
+        self.unwritten[note] = None
         return note
 
     def replace(self, kind: str, key: str, value: dict[str, Any], others: Iterable[Note] = ()) -> Note:
         """Add a note that withdraws the earlier one with its key, and `others` too."""
         earlier = self.get(kind, key)
         # If that one is never stored, this one has to withdraw what it would have.
-        inherited = earlier.value.get("names", ()) if earlier and earlier in self._unwritten else ()
+        inherited = earlier.value.get("names", ()) if earlier and earlier in self.unwritten else ()
         return self.add(kind, key, {**value, "names": [*inherited, *self.drop(filter(None, [earlier, *others]))]})
 
     def warn(self, warning: str, key: str = "", *, code: WarningCode) -> None:
@@ -217,10 +229,10 @@ class Notes:
     async def write(self) -> None:
         """Store the notes that were added. A run calls this before it does anything that may depend on them."""
         # Later notes are left to those who add them, so that a failure returns as soon as its own note is stored.
-        if due := list(self._unwritten):
+        if due := list(self.unwritten):
             async with self._writing:
-                if not all(note.was_sent or note in self._unwritten for note in due):
-                    due = list(self._unwritten)  # A later note may have replaced one of them.
+                if not all(note.was_sent or note in self.unwritten for note in due):
+                    due = list(self.unwritten)  # A later note may have replaced one of them.
                 for note in due:
                     await self._write(note)
 
@@ -247,16 +259,16 @@ class Notes:
                 del self._by_kind[note.kind][note.key]
                 if note.is_failure and note.seq:
                     self.retried_failures.append((note, math.inf))
-            self._unwritten.pop(note, None)
+            self.unwritten.pop(note, None)
             if note.was_sent:
                 names.append(note.name)
         return names
 
     async def _write(self, note: Note) -> None:
-        if note in self._unwritten:
+        if note in self.unwritten:
             note.was_sent = True
             await self._log.step(note.name, returning(note.value), repeats=True, cause=note.cause, may_defer=True)
-            self._unwritten.pop(note, None)
+            self.unwritten.pop(note, None)
 
 
 class NoteList:

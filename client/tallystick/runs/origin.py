@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
-from operator import attrgetter
 from typing import Final
+
+import msgspec
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -25,8 +25,7 @@ _ARGUMENT_BYTES: Final = 360
 """A cause has 1 KiB, of which the digests of the single arguments may take this much."""
 
 
-@dataclass(frozen=True, slots=True)
-class Origin:
+class Origin(msgspec.Struct, frozen=True):
     """Where a call came from. An empty field is not known, or does not apply.
 
     Attributes:
@@ -64,7 +63,8 @@ class Origin:
     @property
     def cause(self) -> str:
         """The origin as the cause of an entry of the log."""
-        return " ".join(f"{name}={value}" for name, value in zip(_FIELDS, _values_of(self), strict=True) if value)
+        fields = zip(_FIELDS, msgspec.structs.astuple(self), strict=True)
+        return " ".join([f"{name}={value}" for name, value in fields if value])
 
     @classmethod
     def of(cls, cause: str | None) -> Origin:
@@ -73,8 +73,7 @@ class Origin:
         return cls(*(found.get(name, "") for name in _FIELDS))
 
 
-_FIELDS: Final = tuple(each.name for each in fields(Origin))
-_values_of: Final = attrgetter(*_FIELDS)
+_FIELDS: Final = Origin.__struct_fields__
 
 
 def fields_in(cause: str) -> dict[str, str]:
@@ -94,7 +93,7 @@ def argument_digests(salt: str, arguments: Mapping[str, JSON]) -> dict[str, str]
 
 def arguments_text(digests: Mapping[str, str]) -> str:
     """Return `Origin.arguments` for these digests. It is never empty."""
-    return "-" + ",".join(f"{name}:{digest}" for name, digest in digests.items())
+    return "-" + ",".join([f"{name}:{digest}" for name, digest in digests.items()])
 
 
 def arguments_in(text: str) -> dict[str, str]:

@@ -12,6 +12,9 @@ A stored failure holds while the code handles it. If an error ends the execution
 failures, so that a retry makes those calls again. A call that is cancelled or killed while its function runs stores no
 outcome, so the next execution makes it again. A result that is already on its way to the store survives a cancel.
 
+Most calls are new, and succeed in a run without threads, races or limits. So the path asks a part only if that has
+something to do: if the run is a replay, if it has a note of the part's kind, or if the code has used the part.
+
 A workflow also has to be suspended and cancelled, and has output. It adds all that through `Control`. The cancel of a
 whole workflow is remembered: a replay raises it in the same calls, and doesn't make them again.
 """
@@ -22,19 +25,21 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol
-from weakref import WeakKeyDictionary
+from weakref import proxy
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.limit import PERMIT_THREAD_S
 from tallystick._model.log import Operation
+from tallystick._util.blocks import within
+from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.leases.write_epoch import PauseGate
@@ -63,8 +68,9 @@ from tallystick.runs.limits.spare_threads import collecting_jobs
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
 from tallystick.runs.matching import Matching
-from tallystick.runs.notes import BEGUN, CHILD_BEGUN, COUNTED, CUT, FAILURE, KEYED, Note, Notes
+from tallystick.runs.notes import BEGUN, CANCELLED, CHILD_BEGUN, COUNTED, CUT, FAILURE, KEYED, Note, Notes
 from tallystick.runs.origin import Origin, arguments_text
+from tallystick.runs.parameters import EFFECT_KEY
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
     MadeCall,
@@ -91,9 +97,9 @@ from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel, rep
 from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.retries.step_writes import note_writes
 from tallystick.runs.retry import RetryPolicy, mark_final
-from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.scope import CURRENT, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
-from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
+from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.runs.steps import INPUT_DIGEST
 from tallystick.runs.swappable_calls import SwappableCalls, is_known_by_order
 from tallystick.runs.threads import end_of
@@ -144,8 +150,11 @@ class Control(Protocol):
     async def wait_for_threads(self, call: Call) -> bool:
         """Wait for the threads that earlier attempts have left. Return False if that takes too long."""
 
-    def attempting(self, call: Call) -> AbstractContextManager[None]:
-        """Keep the run from ending until the outcome of an attempt is stored. Refuse it if the function has ended."""
+    def attempt_begins(self, call: Call) -> None:
+        """Keep the run from ending until `attempt_ends`. Refuse the attempt if the function has ended."""
+
+    def attempt_ends(self, call: Call) -> None:
+        """Record that the outcome of an attempt is stored."""
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         """Call the function of a step, and store its output before its result."""
@@ -216,21 +225,16 @@ class Replay:
         self.run_name: Final = run
         self.log: Final = log
         self.notes: Final = Notes(run, log)
-        self.once_orders: Final = OnceOrders(log)
         self.stored: Final = RunHistory(run, log)
-        self.journal: Final = Journal(self)
-        self.matching: Final = Matching(run, self.stored, self.journal.decisions)
-        self.lost_tasks: Final = LostTasks(self.stored, self.notes)
+        self.journal: Final = Journal(proxy(self))  # A cycle would be left to the garbage collector.
         self.stored_path: Callable[[str], str] = str
-        self.keys: Final = EffectKeys(self)
+        self.keys: Final = EffectKeys(proxy(self))
         self.swappable: Final = SwappableCalls()
         self.retries = 0
         self.class_problem = ""
         self.earlier_error_classes: Container[type] = ()
         self.is_replay = False
         self.made_labels: Final[set[str]] = set()
-        self._after_errors: WeakKeyDictionary[Scope, AfterError] = WeakKeyDictionary()
-        self.cause: Final = Origin(run_module=module, run_classes=classes).cause
         self.control: Control | None = None
         self.permits: Permits | None = None
         self.skips_pauses = self.has_races = self.has_blocks = False
@@ -239,6 +243,23 @@ class Replay:
         self._completed: dict[str, int] = {}
         self._key_readers: set[str] = set()
         self._spare_copies: SpareCopies = {}
+
+    @lazy
+    def cause(self) -> str:
+        """That of the entries which belong to the run as a whole."""
+        return Origin(run_module=self._module, run_classes=self._classes).cause
+
+    @lazy
+    def once_orders(self) -> OnceOrders:
+        return OnceOrders(self.log)
+
+    @lazy
+    def matching(self) -> Matching:
+        return Matching(self.run_name, self.stored, self.journal.decisions)
+
+    @lazy
+    def lost_tasks(self) -> LostTasks:
+        return LostTasks(self.stored, self.notes)
 
     async def load(self, steps: Sequence[EarlierStep]) -> None:
         """Learn what earlier executions have stored. The lasting steps must have been loaded."""
@@ -266,9 +287,9 @@ class Replay:
 
     def after_error(self, scope: Scope) -> AfterError:
         """Return what keeps a retry from taking the calls that have followed an error in a scope."""
-        if (found := self._after_errors.get(scope)) is None:
-            found = self._after_errors[scope] = AfterError(self.notes, scope.id, self.retries if self.control else None)
-        return found
+        if scope.after_error is None:
+            scope.after_error = AfterError(self.notes, scope.id, self.retries if self.control else None)
+        return scope.after_error
 
     # The path of a call
 
@@ -279,13 +300,12 @@ class Replay:
             make: makes the call and stores its result, with `attempt`, `store` or `keep`. For a step, `run.py` passes
                 `with_retries` around `attempt`.
         """
-        with outside_runs():
-            await self.begin(call)
-            if call.has_outcome:
+        outer = CURRENT.set(None)  # as in `outside_runs`
+        try:
+            if not await self.begin(call):
                 return call.result
             try:
-                with nullcontext() if call.once_per is None else marking(call):
-                    result = await make(call)
+                result = await (make(call) if call.once_per is None else within(marking(call), partial(make, call)))
                 if self.permits:
                     await self.permits.check_outcome(call)
             except BaseException as error:
@@ -293,16 +313,21 @@ class Replay:
                 raise
             await self.end(call, None)
             return result
+        finally:
+            CURRENT.reset(outer)
 
-    async def begin(self, call: Call) -> None:
-        """Find a call and wait for its turn. Unless it then has an outcome, it must be made and passed to `end`."""
+    async def begin(self, call: Call) -> bool:
+        """Find a call and wait for its turn. Return True if it has no outcome, and must be made and passed to `end`."""
         scope = call.caller.scope
         scope.call_begins(call)
         try:
             await self._count(call)
-            with scope.order.looking():
+            looking = scope.order.begin_looking()
+            try:
                 await self._identify(call)
                 await self._look_up(call)
+            finally:
+                scope.order.end_looking(looking)
             await self._take_turn(call)
             await self._proceed(call)
             if not call.has_outcome:
@@ -310,12 +335,13 @@ class Replay:
                     await self.permits.take_for_blocks(call)
                 call.began = scope.order.now()
                 self.made_labels.add(stored_label(call.label))
-                return
+                return True
             await self._replay_outcome(call)
         except BaseException as error:
             self._call_ends(call, error)
             raise
         self._call_ends(call, None)
+        return False
 
     async def _count(self, call: Call) -> None:
         """Count a call in the workflow and in the races around it."""
@@ -335,17 +361,19 @@ class Replay:
             for each in call.contestants:
                 with self.journal.resting(call):
                     await each.call_begins()
-        call.count = call.count or await self.after_error(scope).own_count(call)
+        if self.is_replay:
+            after_error = self.after_error(scope)
+            call.count = call.count or await after_error.own_count(call)
 
     async def _take_turn(self, call: Call) -> None:
         """Return when a call may proceed. A cancel that has reached it in an earlier execution comes first."""
-        journal, control = self.journal, self.control
-        if self.lost_tasks:
+        journal, control, noted = self.journal, self.control, self.notes.kinds
+        if self.is_replay and self.lost_tasks:
             self.lost_tasks.check(call)
         for each in call.contestants:
             with journal.resting(call):
                 await each.admit(call.key, has_outcome=call.has_outcome)
-        if control and (cancel_seq := control.cancel_seq(call)):
+        if control and CANCELLED in noted and (cancel_seq := control.cancel_seq(call)):
             await journal.turn(call, cancel_seq)
             with journal.resting(call):
                 await control.replay_cancel(call)
@@ -353,21 +381,25 @@ class Replay:
         if control:
             await control.admit(call)
         call.is_admitted = True
-        journal.call_is_made(call)
+        if CUT in noted:
+            journal.call_is_made(call)
 
     async def _proceed(self, call: Call) -> None:
         """Record a call that has had its turn, for the retries, races and adapters around it."""
         scope = call.caller.scope
-        if decision := self.matching.keep_counting(call):
+        chain = scope.chain
+        if self.is_replay and (decision := self.matching.keep_counting(call)):
             self.journal.decisions.add([decision])
             self.notes.add(COUNTED, digest_of(call.name), {**decision})
         if may_undo(call):
-            for around in scope.chain:
+            for around in chain:
                 around.failures.step_runs(call)
-        await self.after_error(scope).call_begins(call)
+        if scope.after_error:
+            await scope.after_error.call_begins(call)
         if call.does_work:
-            call.work_numbers = tuple(around.failures.count_work() for around in scope.chain)
-        await self.keys.call_proceeds(call)
+            call.work_numbers = [around.failures.count_work() for around in chain]
+        if self.keys.has_failures:
+            await self.keys.call_proceeds(call)
         if call.step and call.step.step.on_admitted:
             call.step.step.on_admitted()
         if self.has_races:
@@ -393,7 +425,8 @@ class Replay:
             scope.failures.on_their_way[call.failure.name] = call.failure
         if not call.caller.is_thread or (scope.run.is_async_workflow and not scope.inside):
             await scope.order.wait(call.stored_seq, call.key, call.contestants)
-        await _before_outcome(call)
+        for each in call.contestants:
+            await each.before_outcome(call.key)
         if call.failure is not None:
             raise replayed_error(call, call.failure)
 
@@ -458,13 +491,18 @@ class Replay:
             await order.wait(seq or math.inf, call.key, call.contestants)
         else:
             await order.after_kept(call.began, call.key, call.contestants)
-        await _before_outcome(call)
+        for each in call.contestants:
+            await each.before_outcome(call.key)
 
     def _call_ends(self, call: Call, error: BaseException | None) -> None:
         scope, control = call.caller.scope, self.control
         scope.calling.pop(call, None)
-        scope.order.release(call)
-        if isinstance(error, Exception | asyncio.CancelledError | None) and not scope.run.has_ended:
+        if scope.is_parallel:
+            scope.order.release(call)
+        concerns_keys = (
+            self.keys.has_failures if error is None else isinstance(error, Exception | asyncio.CancelledError)
+        )
+        if concerns_keys and not scope.run.has_ended:
             self.keys.call_ends(call, has_failed=error is not None)
         for each in call.contestants:
             each.call_ends(call.key)
@@ -480,7 +518,8 @@ class Replay:
             around.failures.effect_ends(call, error)
         if error is None and call.label in EVENT_WAITS and call.label != SLEEP:
             scope.failures.count_work()  # What others have done meanwhile may have replaced a failed call.
-        self.after_error(scope).call_ends(call, error)
+        if error is not None or self.is_replay or scope.after_error:
+            self.after_error(scope).call_ends(call, error)
         if control:
             control.call_ends(call, error)
         elif self.is_replay:
@@ -488,14 +527,15 @@ class Replay:
 
     def is_effect(self, call: Call) -> bool:
         """Return whether a call must not happen twice: it has a key, writes, or outlives the run."""
-        return bool(call.effect or call.once_per is not None or self.reads_key(call.label))
+        return bool(call.effect or call.once_per is not None or (self._key_readers and self.reads_key(call.label)))
 
     # Identify it, and look it up
 
     async def _identify(self, call: Call) -> None:
         """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
         scope = call.caller.scope
-        await self.once_orders.check(call.label, call.once_per or ())
+        if call.once_per:
+            await self.once_orders.check(call.label, call.once_per)
         if call.step:
             values = [call.step.arguments[name] for name in call.step.identity]
             classes = classes_in(values)
@@ -507,12 +547,12 @@ class Replay:
             call.digest = digest_of([call.name, scope.inside])
         digest = call.digest
         call.count = call.count or self._take_count(call)
-        while self.after_error(scope).is_outdated(call):
+        while scope.after_error and scope.after_error.is_outdated(call):
             call.count = scope.counts.next(call.digest)
         if call.label == EDIT_CONTEXT and call.once_given:
             self.after_error(scope).separate_edit(call)
         if not call.name:
-            if self.stored.has_label(call.label):
+            if self.is_replay and self.stored.has_label(call.label):
                 if call.digest == digest:  # Otherwise a retry has just set it apart from the stored call.
                     await take_former(call, self.run_name, self.stored)
                 await self.matching.take_stored(call)
@@ -523,7 +563,8 @@ class Replay:
         call.key, call.cause = call_key(call.digest, call.count, wait), self.origin_of(call).cause
         call.was_begun = self.stored.get(call.name) is not None
         scope.record_call(call.name)
-        self.keys.begins(call.name)
+        if self.keys.has_failures:
+            self.keys.begins(call.name)
         for each in call.contestants:
             each.call_is_identified(call.key, MadeCall(call.digest, call.count, call.name, call.is_question))
         if self.control:
@@ -533,7 +574,9 @@ class Replay:
         count = call.caller.scope.open_questions.pop(call.digest, 0)
         if not count and call.contestants:
             count = call.contestants[0].own_count(call.digest)
-        return count or self.matching.take_count(call)
+        return count or (
+            self.matching.take_count(call) if self.is_replay else call.caller.scope.counts.next(call.digest)
+        )
 
     def origin_of(self, call: Call) -> Origin:
         """Return what is stored about a call beside its name."""
@@ -555,7 +598,7 @@ class Replay:
     async def _look_up(self, call: Call) -> None:
         if outer := call.caller.scope.inside:
             await self.log.store_begin(outer)
-        call.failure = self.notes.get(FAILURE, call.key)
+        call.failure = self.notes.get(FAILURE, call.key) if self.notes.kinds else None
         if call.failure is not None:
             call.outcome_seq = call.failure.seq
         elif call.name in self._completed or not call.name.startswith(self.run_name):
@@ -571,8 +614,9 @@ class Replay:
         await self._wait_for_threads(call, jobs)
         for number in itertools.count(failed + 1):
             try:
-                with collecting_jobs(jobs) if has_jobs else nullcontext():
-                    return await attempt(number - 1)
+                if has_jobs:
+                    return await within(collecting_jobs(jobs), partial(attempt, number - 1))
+                return await attempt(number - 1)
             except Exception as error:
                 call.caller.scope.order.release(call)
                 if call.cleanups and call.runs_program and step.retry.pause_s(error, number, Random(0)) is not None:
@@ -654,7 +698,7 @@ class Replay:
                 text = _KEY_FOR_OTHER_ARGUMENTS.format(call.label)
                 inner.on_key_read = partial(scope.run.warn, text, code=WarningCode.ARGUMENTS_DIFFER)
             result = await self._call_function(call, inner, partial(function, inner, filled))
-            if self.reads_key(call.label):
+            if self._key_readers and self.reads_key(call.label):
                 await self._store_key_reader(call.label)
             if has_state:
                 try:
@@ -666,39 +710,42 @@ class Replay:
             self.storing(call)
             return result
 
+        async def make() -> JSON:
+            scope.run.check_running()
+            if call.to_forget:
+                await self.notes.forget(call.to_forget)
+                call.to_forget.clear()
+            if self.notes.unwritten:
+                await self.notes.write()
+            # A replay has to know that a tool has begun, since a guardrail may now refuse it. The same goes
+            # for whatever follows a timeout, or the replay would make the call that was cut off again.
+            needs_begin = step.is_tool or step.is_budgeted or (CUT in self.notes.kinds and self.notes.has_any(CUT))
+            return await self.log.step(
+                call.name,
+                effect,
+                repeats=repeats,
+                arguments=step_call.to_record(call.classes) if keeps_arguments else None,
+                change=(lambda: changes) if has_state else None,
+                cause=Origin(classes=call.classes, given=step_call.free_digest).cause if step.once_per else call.cause,
+                # The answer to a begin has the key, and shows whether the state in memory is still the newest.
+                may_defer=not (step.once_per or step.takes_key or has_state or needs_begin),
+                shown=step_call.given,
+            )
+
         # A running step may be waiting for this one, or for the state that it has locked.
         admitted = self._gate.step(may_join=bool(scope.inside) or has_state)
         async with step.retry.limit.before(admitted, call, step_call.arguments) if step.retry.limit else admitted:
-            with self.attempting(call):
-                scope.run.check_running()
-                await self.notes.forget(call.to_forget)
-                call.to_forget.clear()
-                await self.notes.write()
-                # A replay has to know that a tool has begun, since a guardrail may now refuse it. The same goes
-                # for whatever follows a timeout, or the replay would make the call that was cut off again.
-                needs_begin = step.is_tool or step.is_budgeted or self.notes.has_any(CUT)
-                return await self.log.step(
-                    call.name,
-                    effect,
-                    repeats=repeats,
-                    arguments=step_call.to_record(call.classes) if keeps_arguments else None,
-                    change=(lambda: changes) if has_state else None,
-                    cause=Origin(classes=call.classes, given=step_call.free_digest).cause
-                    if step.once_per
-                    else call.cause,
-                    # The answer to a begin has the key, and shows whether the state in memory is still the newest.
-                    may_defer=not (step.once_per or step.takes_key or has_state or needs_begin),
-                    shown=step_call.given,
-                )
+            return await self.as_attempt(call, make)
 
-    @contextmanager
-    def attempting(self, call: Call) -> Iterator[None]:
-        """Count the block as an attempt at a step, for which a workflow's end and the permits around it wait."""
-        with (
-            self.control.attempting(call) if self.control else nullcontext(),
-            self.permits.keeping_blocks(call) if self.permits else nullcontext(),
-        ):
-            yield
+    async def as_attempt(self, call: Call, work: Callable[[], Awaitable[JSON]]) -> JSON:
+        """Count some work as an attempt at a step, for which a workflow's end and the permits around it wait."""
+        if control := self.control:
+            control.attempt_begins(call)
+        try:
+            return await (within(self.permits.keeping_blocks(call), work) if self.permits else work())
+        finally:
+            if control:
+                control.attempt_ends(call)
 
     async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         cancels = cancels_of_task()
@@ -794,12 +841,10 @@ class Replay:
 
 def outer_of(scope: Scope) -> str:
     """Return `Origin.outer` for the calls that the running code makes in a scope."""
-    ids, (lasting, mark) = [each.id for each in scope.chain[1:]], INPUT_DIGEST.get()
+    lasting, mark = INPUT_DIGEST.get()
+    if not (scope.outer or mark):
+        return ""
+    ids = [each.id for each in scope.chain[1:]]
     if is_mark_of(mark, scope.run.name) and digest_of(lasting) not in ids:  # It is the effect of `agent.step`.
         ids.append(digest_of(lasting))
     return ",".join([*ids[:-1][: _OUTER_STEPS - 1], *ids[-1:]])
-
-
-async def _before_outcome(call: Call) -> None:
-    for each in call.contestants:
-        await each.before_outcome(call.key)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Final, cast
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from tallystick._frameworks import graph_task
 from tallystick._inspection.closures import has_other_closure
@@ -17,6 +17,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._rpc.forks import forked_error
 from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
+from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
@@ -32,11 +33,9 @@ from tallystick.runs.identity import (
     PATCHED,
     STEP,
     call_digest,
-    former_name,
-    module_name,
-    twin_modules,
 )
 from tallystick.runs.implicit_inputs import owner_digest
+from tallystick.runs.labels import is_of_program
 from tallystick.runs.lanes import start_in_given_order
 from tallystick.runs.lookalikes import has_objects
 from tallystick.runs.once_per import OnceSteps
@@ -74,7 +73,6 @@ class Run:
         effect_seed: distinguishes its steps from those with the same names in another store, or of a deleted agent.
         threads: the unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one.
         awaited_tasks: for the id of each thread that waits for a pool to shut down, that pool's unfinished tasks.
-        tasks: those that the code of an async workflow has created.
         tasks_in_steps: the tasks of pools that are calling a step, which needs the event loop.
         main_task: that of such a workflow's function.
         survey: for a workflow, looks at what its own tasks and threads wait for.
@@ -101,10 +99,8 @@ class Run:
         self.submit: Final[Submit[JSON]] = submit or partial(asyncio.run_coroutine_threadsafe, loop=self.loop)
         self.threads: Final[dict[object, int]] = {}
         self.awaited_tasks: Final[dict[int, set[PoolTask]]] = {}
-        self.tasks: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.tasks_in_steps: Final[list[PoolTask | None]] = []
         self.main_task: asyncio.Task[object] | None = None
-        self.tasks_in_races: Final[WeakSet[asyncio.Task[object]]] = WeakSet()
         self.cancels: Final = ThreadCancels()
         self.survey: Callable[[], Survey] | None = None
         self.has_ended = self.has_joined_threads = False
@@ -114,16 +110,29 @@ class Run:
         self.given_agent: object = None
         self.effect_seed = ""
         self.payer: Scope | None = None
-        self._once = OnceSteps(replay, asking)
         self._counted_steps: set[tuple[Scope, str]] = set()
-        self._receivers: WeakKeyDictionary[Scope, dict[str, object]] = WeakKeyDictionary()
-        """The object of the first call of a method, by that call's digest. The limit on a run's calls bounds it."""
         self._running: dict[str, list[object]] = {}
-        self._has_state = asyncio.Lock()
         if HAS_LIMITED_STEPS.is_set():
             from tallystick.runs.limits.spare_threads import spare_threads
 
             spare_threads(self.loop)
+
+    @lazy
+    def tasks(self) -> WeakSet[asyncio.Task[object]]:
+        """Those that the code of an async workflow has created."""
+        return WeakSet()
+
+    @lazy
+    def tasks_in_races(self) -> WeakSet[asyncio.Task[object]]:
+        return WeakSet()
+
+    @lazy
+    def _once(self) -> OnceSteps:
+        return OnceSteps(self.replay, self.asking)
+
+    @lazy
+    def _has_state(self) -> asyncio.Lock:
+        return asyncio.Lock()
 
     # Steps
 
@@ -145,14 +154,15 @@ class Run:
             new.thread = AwaitedThread.current() or new.thread
 
         def invoke(call: StepCall, inner: Scope, filled: Mapping[str, object]) -> JSON:
-            with exit_as_error(call.step.label) if self.is_async_workflow else nullcontext():
+            with exit_as_error(call.step.label):
                 return call.run_plain(inner, filled)
 
         caller, task = scope.caller(is_thread=True), POOL_TASK.get()
+        run_plain = invoke if self.is_async_workflow else StepCall.run_plain
         self.tasks_in_steps.append(task)
         try:
             result = run_with_callbacks(
-                self.loop, self.submit, lambda here: self._call(caller, call, cast("Invoke", here(invoke)))
+                self.loop, self.submit, lambda here: self._call(caller, call, cast("Invoke", here(run_plain)))
             )
         finally:
             self.tasks_in_steps.remove(task)
@@ -172,57 +182,73 @@ class Run:
             # A framework may catch the error, and tell only its model.
             self.warn(problem, code=WarningCode.CALL_REFUSED)
             raise RuntimeError(problem)
-        result = await self._call(scope.caller(is_thread=False), call, StepCall.run_async)
+        invoke = StepCall.run_async if call.step.retry.timeout_s is None else StepCall.run_timed
+        result = await self._call(scope.caller(is_thread=False), call, invoke)
         return call.step.types.convert("return", result)
 
     async def _call(self, caller: Caller, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step, or return its result if it is known."""
-        step, replay = step_call.step, self.replay
-        if self.has_ended and self.workflow and caller.is_thread:  # Nobody waits for that thread's error.
-            replay.notes.warn(
-                f"a thread of workflow {self.workflow} has called {step.label} after the workflow had ended, as a tool "
+        step, scope = step_call.step, caller.scope
+        if self.has_ended:
+            self._warn_of_dropped(caller, step.label)
+            self.check_running()
+        if step.takes_state and scope.has_state:
+            raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
+        if problem := disguised_input(step_call):
+            await refuse(scope, _ambiguous(step.label, f"may get the result of another call, since {problem}"))
+        if is_counted := step.identified_by == ():
+            self._count_alone(scope, step.label)
+        try:
+            call = (self._once.describe if step.once_per else self.describe)(caller, step_call)
+            if step.has_closure or step_call.receiver is not None:
+                call.owner = owner_digest(step_call.owner, step.function)
+            call.is_limited = step.retry.limit is not None
+            make = partial(self._make_with_state if step.takes_state else self._make, step_call, invoke)
+            if step.has_closure:
+                with self._comparing_closures(call, step.function):
+                    result = await self.replay.call(call, make)
+            else:
+                result = await self.replay.call(call, make)
+        finally:
+            if is_counted:
+                self._counted_steps.remove((scope, step.label))
+        if call.found is None or not call.has_outcome:
+            return result
+        if step.once_per:
+            await self._once.check_result(call, step_call)
+        fill = partial(scope.first_defaults, ["result", call.name], counts=False)
+        return step.types.with_first_defaults(result, fill)
+
+    def _warn_of_dropped(self, caller: Caller, label: str) -> None:
+        if not self.workflow:  # `gather` leaves its other tasks running after an error.
+            pitfalls.warn_once(
+                f"a task or thread has called {label} after its run had ended, so that call wasn't made. If it is "
+                "a cleanup, continue the run or make it by hand. asyncio.TaskGroup lets all its tasks clean up first",
+                code=WarningCode.CALL_DROPPED,
+            )
+        elif caller.is_thread:  # Nobody waits for that thread's error.
+            self.replay.notes.warn(
+                f"a thread of workflow {self.workflow} has called {label} after the workflow had ended, as a tool "
                 "may after a deadline, so that call wasn't made. If it is a cleanup, make it by hand, and move it into "
                 "the workflow",
                 code=WarningCode.CALL_DROPPED,
             )
-        elif self.has_ended and not self.workflow:  # `gather` leaves its other tasks running after an error.
-            pitfalls.warn_once(
-                f"a task or thread has called {step.label} after its run had ended, so that call wasn't made. If it is "
-                "a cleanup, continue the run or make it by hand. asyncio.TaskGroup lets all its tasks clean up first",
-                code=WarningCode.CALL_DROPPED,
-            )
-        self.check_running()
-        if step.takes_state and caller.scope.has_state:
-            raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
-        if problem := disguised_input(step_call):
-            await refuse(caller.scope, _ambiguous(step.label, f"may get the result of another call, since {problem}"))
 
-        async def make(call: Call) -> JSON:
-            async with self._holding_state(call, step) if step.takes_state else nullcontext():
-                try:
-                    if step.once_per:
-                        return await self._once.make(call, step_call, invoke)
-                    if step.takes_key and step.identified_by is not None:
-                        return await make_identified(replay, self.asking, call, step_call, invoke)
-                    return await replay.with_retries(call, step, lambda _: replay.attempt(call, step_call, invoke))
-                except GiveUp as given_up:
-                    error, call.has_given_up = given_up.error, True
-                raise error
+    async def _make(self, step_call: StepCall, invoke: Invoke, call: Call) -> JSON:
+        step, replay = step_call.step, self.replay
+        try:
+            if step.once_per:
+                return await self._once.make(call, step_call, invoke)
+            if step.takes_key and step.identified_by is not None:
+                return await make_identified(replay, self.asking, call, step_call, invoke)
+            return await replay.with_retries(call, step, lambda _: replay.attempt(call, step_call, invoke))
+        except GiveUp as given_up:
+            error, call.has_given_up = given_up.error, True
+        raise error
 
-        describe = self._once.describe if step.once_per else self.describe
-        with self._alone(caller.scope, step.label) if step.identified_by == () else nullcontext():
-            call = describe(caller, step_call)
-            call.owner = owner_digest(step_call.owner, step.function)
-            call.is_limited = step.retry.limit is not None
-            with self._comparing_closures(call, step.function):
-                result = await replay.call(call, make)
-        if not call.has_outcome:
-            return result
-        if step.once_per:
-            await self._once.check_result(call, step_call)
-        return step.types.with_first_defaults(
-            result, partial(caller.scope.first_defaults, ["result", call.name], counts=False)
-        )
+    async def _make_with_state(self, step_call: StepCall, invoke: Invoke, call: Call) -> JSON:
+        async with self._holding_state(call, step_call.step):
+            return await self._make(step_call, invoke, call)
 
     def _holding_state(self, call: Call, step: StepFunction) -> AbstractAsyncContextManager[None]:
         def hold(lock: asyncio.Lock) -> AbstractAsyncContextManager[None]:
@@ -250,8 +276,7 @@ class Run:
             if not running:
                 del self._running[key]
 
-    @contextmanager
-    def _alone(self, scope: Scope, label: str) -> Iterator[None]:
+    def _count_alone(self, scope: Scope, label: str) -> None:
         """Refuse calls that overlap and that only their order distinguishes, since that order is chance."""
         if (scope, label) in self._counted_steps:
             raise Invalid(
@@ -260,17 +285,13 @@ class Run:
                 metadata={"step": label},
             )
         self._counted_steps.add((scope, label))
-        try:
-            yield
-        finally:
-            self._counted_steps.remove((scope, label))
 
     def describe(self, caller: Caller, step_call: StepCall) -> Call:
         """Return the call of a step without `once_per`, before the replay has identified it."""
         step, inside, identity = step_call.step, caller.scope.identity, step_call.identity
         call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
         if (receiver := step_call.receiver) is not None:
-            first = self._receivers.setdefault(caller.scope, {}).setdefault(call.digest, receiver)
+            first = caller.scope.receivers.setdefault(call.digest, receiver)
             if not is_same_object(first, receiver):
                 raise refusal(caller.scope, step_call.for_two_objects())
         if step.takes_key and not CURRENT.is_narrowed and (task := graph_task()) and task.thread_id is not None:
@@ -290,12 +311,13 @@ class Run:
                     call.effect, call.tool_input = digest_of(agent), step.tool_input
         else:
             call.given = digest_of(arguments := step.as_json(step_call.arguments, None))
-        call.arguments = argument_digests(self.name, arguments) | {**step.further_arguments}
+        call.arguments = argument_digests(self.name, arguments)
+        call.arguments.update(step.further_arguments)
         if step.name is None:
-            call.module, call.twins = module_name(step.function), twin_modules(step.function, step.label)
-            former = former_name(step.function)
+            call.module, former = step.module, step.former_label
             if former and (digest := call_digest(former, inside, identity)) in self.replay.stored.digests:
                 call.label, call.digest = former, digest
+        call.is_own_step = is_of_program(caller.scope, call.label)
         return call
 
     def is_done_from_thread(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:

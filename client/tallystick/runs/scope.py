@@ -11,16 +11,18 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from copy import deepcopy
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
 
 from tallystick._frameworks import framework_context
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import without_shape
 from tallystick._util.caller_thread import CALLER_ERROR, running_loop
+from tallystick._util.lazy import lazy
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import TallystickError
 from tallystick.runs.counts import Counts
@@ -39,8 +41,10 @@ if TYPE_CHECKING:
     from tallystick.runs.journal import Cursor
     from tallystick.runs.limits.parents_place import ParentsPlace
     from tallystick.runs.notes import Note
+    from tallystick.runs.retries.after_error import AfterError
     from tallystick.runs.run import Run
     from tallystick.runs.step_clock import StepClock
+    from tallystick.secrets.guard import Guard
 
 WAKE_ITERATIONS: Final = 12
 """Iterations of the event loop before each result. They let new tasks make their calls, and let the last
@@ -71,12 +75,13 @@ class Scope:
 
     Attributes:
         inside: name of the step that the code belongs to; "" for the run itself.
-        id: the digest of that name.
+        outer: the scopes from that of the run down to the one that has called its step.
         identity: the name from which its key and the digests of its calls follow. It differs from `inside` only if a
             finished tool is called again, by a retry or after the approval that the tool itself had asked for.
         context: the context variables as they were when its step began, if the program uses an agent framework.
         asked: the digests of the names of the calls that were made in it, at any depth.
         cursor: how far its code has come in its history; None until the journal has made it.
+        after_error: None until one of its calls has failed or is replayed; see `Replay.after_error`.
         unasked, by_arguments: what the search for its calls has found so far, by label.
         calling: its calls in progress, each with its task.
         ending: the tasks that wait for its history outside a call.
@@ -106,6 +111,7 @@ class Scope:
 
     has_read_key = has_effect = is_parallel = False
     cursor: Cursor | None = None
+    after_error: AfterError | None = None
     task: asyncio.Task[Any] | None = None
     coroutine: object = None
     thread = 0
@@ -121,9 +127,8 @@ class Scope:
     def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
         self.run: Final = run
         self.inside: Final = inside
-        self.id: Final = inside and digest_of(inside)
         self.identity = inside
-        self._outer: Final[tuple[Scope, ...]] = caller.scope.chain if caller else ()
+        self.outer: Final[tuple[Scope, ...]] = (*caller.scope.outer, caller.scope) if caller else ()
         self.context: Final = framework_context() if inside else None
         self.asked: Final[set[str]] = set()
         self.unasked: Final[dict[str, list[StoredCall]]] = {}
@@ -134,8 +139,6 @@ class Scope:
         self.threads: Final[dict[object, int]] = {} if inside else run.threads
         self.lane: Final = LANE.get()
         self.has_state: Final = has_state
-        self.counts: Final = Counts()
-        self.order: Final = ResultOrder()
         self.failures: Final = Failures(caller.handling if caller else None)
         self.open_questions: Final[dict[str, int]] = {}
         self.attempt = 0
@@ -145,10 +148,30 @@ class Scope:
         self.effect_key: str | None = None
         self.on_key_read: Callable[[], None] | None = None
 
+    # Most steps make no calls, and need none of these.
+
+    @lazy
+    def id(self) -> str:
+        """The digest of `inside`, or "" for the run itself."""
+        return self.inside and digest_of(self.inside)
+
+    @lazy
+    def counts(self) -> Counts:
+        return Counts()
+
+    @lazy
+    def order(self) -> ResultOrder:
+        return ResultOrder()
+
+    @lazy
+    def receivers(self) -> dict[str, object]:
+        """The object of the first call of a method, by that call's digest. The limit on a run's calls bounds it."""
+        return {}
+
     @property
     def chain(self) -> tuple[Scope, ...]:
         """The scopes from that of the run down to this one."""
-        return (*self._outer, self)
+        return (*self.outer, self)
 
     @property
     def first_id(self) -> str:
@@ -163,14 +186,15 @@ class Scope:
     @property
     def has_used_key(self) -> bool:
         """Whether it or a step inside it has used an effect key that another call of its function wouldn't get."""
-        return self.has_taken_key or self.failures.has_keyed_effect
+        return bool(self.effect_key or self.has_read_key or self.failures.has_keyed_effect)
 
     def record_call(self, name: str) -> None:
         """Record that the code has asked for the call with this name."""
         call_id = digest_of(name)
-        for scope in self.chain:
+        for scope in (*self.outer, self):
             scope.asked.add(call_id)
-            self.run.replay.journal.advance(scope)
+            if (cursor := scope.cursor) and (cursor.required or cursor.waiter_count):
+                self.run.replay.journal.advance(scope)
 
     def call_begins(self, call: Call) -> None:
         """Count a call as in progress."""
@@ -232,7 +256,7 @@ class Scope:
 
     def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""
-        return _entered(self)
+        return _Entered(self)
 
     def first_defaults(self, what: JSON, value: object, stored: Any, *, counts: bool = True) -> tuple[Any, bool]:
         """Return the JSON of `value` with the defaults that the first execution made, and whether `value` has those.
@@ -261,8 +285,7 @@ class Scope:
         return Caller(self, is_thread, handling, bool(FRAMEWORK_LOOPS.get()))
 
 
-@dataclass(frozen=True, slots=True)
-class Caller:
+class Caller(msgspec.Struct, frozen=True):
     """The code that makes one call.
 
     Attributes:
@@ -289,19 +312,24 @@ def write_notes_beside(run: Run) -> None:
 
 def outside_runs() -> AbstractContextManager[None]:
     """Let the code in the block belong to no run, as the reads and writes do by which a run stores its steps."""
-    return _entered(None)
+    return _Entered(None)
 
 
-@contextmanager
-def _entered(scope: Scope | None) -> Iterator[None]:
-    outer = CURRENT.set(scope)
-    outer_guard = RUN_GUARD.set(guard) if scope and (guard := scope.run.replay.guard) else None
-    try:
-        yield
-    finally:
-        if outer_guard:
-            RUN_GUARD.reset(outer_guard)
-        CURRENT.reset(outer)
+class _Entered(msgspec.Struct):
+    scope: Scope | None
+    outer: Token[Scope | None] | None = None
+    outer_guard: Token[Guard | None] | None = None
+
+    def __enter__(self) -> None:
+        self.outer = CURRENT.set(scope := self.scope)
+        if scope and (guard := scope.run.replay.guard):
+            self.outer_guard = RUN_GUARD.set(guard)
+
+    def __exit__(self, *_: object) -> None:
+        if self.outer_guard:
+            RUN_GUARD.reset(self.outer_guard)
+        if self.outer:
+            CURRENT.reset(self.outer)
 
 
 INLINE_CALL: Final[ContextVar[Scope | None]] = ContextVar("tallystick_inline_call", default=None)
@@ -320,13 +348,14 @@ class ResultOrder:
     It orders the calls of one scope that have been made. `journal.py` lets an outcome wait for those that haven't.
 
     Attributes:
+        now: returns a mark for `after_kept`.
         open_races: for each race in progress, the key of the call that will end it, and the contestants around it.
     """
 
     def __init__(self) -> None:
         self.open_races: Final[dict[str, tuple[str, frozenset[object]]]] = {}
         self._replayed_races: dict[str, _ReplayedRace] = {}
-        self._numbers = itertools.count()
+        self.now: Final = itertools.count().__next__
         self._looking: dict[int, None] = {}
         self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
         self._holds: dict[object, asyncio.TimerHandle] = {}
@@ -338,12 +367,20 @@ class ResultOrder:
     @contextmanager
     def looking(self) -> Iterator[None]:
         """Hold back all results while a call finds out whether it has one, since that may be an earlier one."""
-        number = next(self._numbers)
-        self._looking[number] = None
+        number = self.begin_looking()
         try:
             yield
         finally:
-            del self._looking[number]
+            self.end_looking(number)
+
+    def begin_looking(self) -> int:
+        """Do the same until `end_looking`, which takes the number that this returns."""
+        self._looking[number := self.now()] = None
+        return number
+
+    def end_looking(self, number: int) -> None:
+        del self._looking[number]
+        if self._waiting:
             self._start()
 
     def hold(self, holder: object) -> None:
@@ -386,15 +423,11 @@ class ResultOrder:
         """Whether outcomes are on their way to the code."""
         return bool(self._waiting or self._looking or self._holds)
 
-    def now(self) -> int:
-        """Return a mark for `after_kept`."""
-        return next(self._numbers)
-
     async def wait(self, seq: float, key: str = "", contestants: tuple[object, ...] = ()) -> None:
         """Wait until the result that was stored at this seq may be returned. The other arguments describe its call."""
         while True:
             released = asyncio.get_running_loop().create_future()
-            heapq.heappush(self._waiting, (seq, next(self._numbers), released))
+            heapq.heappush(self._waiting, (seq, self.now(), released))
             self._start()
             await released
             if earlier := self._earlier_work.pop(key, None):
@@ -410,7 +443,7 @@ class ResultOrder:
         """Wait until the code has got all outcomes that are due. Calls that wait here together continue together."""
         if self._settling is None or self._settling.done():
             self._settling = asyncio.get_running_loop().create_future()
-            heapq.heappush(self._waiting, (math.inf, next(self._numbers), self._settling))
+            heapq.heappush(self._waiting, (math.inf, self.now(), self._settling))
         self._start()
         await asyncio.wait([self._settling])
 

@@ -266,7 +266,7 @@ def _wrap(decorated: StepFunction) -> Callable[..., Any]:
     wrapped = functools.wraps(decorated.function)(called)
     vars(wrapped).update(done=done, plain=_plain(decorated), _step=decorated)
     if decorated.takes_key or decorated.takes_state:  # A framework would ask its model for these parameters.
-        shown = vars(wrapped)["__signature__"] = decorated.accepts
+        shown = vars(wrapped)["__signature__"] = decorated.parameters.accepted
         types = {name: each.annotation for name, each in shown.parameters.items()} | {"return": shown.return_annotation}
         wrapped.__annotations__ = {name: kind for name, kind in types.items() if kind is not shown.empty}
     return wrapped

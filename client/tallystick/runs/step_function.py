@@ -7,14 +7,16 @@ The parameters `effect_key` and `state` are filled by the run. They are no part 
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import orjson
 
-from tallystick._inspection.closures import file_of
+from tallystick._inspection.closures import file_of, has_closure
 from tallystick._model.conversion import argument_json, is_argument, stored_fields, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -22,33 +24,40 @@ from tallystick._model.shaped import Shape, Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.common_types import types_in, with_types
-from tallystick.runs.forks import EndingForks
+from tallystick.runs.forks import end_fork
 from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
-from tallystick.runs.identity import STEP_LABELS, check_label, function_name, once_name, stored_label
+from tallystick.runs.identity import (
+    STEP_LABELS,
+    check_label,
+    former_name,
+    function_name,
+    module_name,
+    once_name,
+    stored_label,
+)
 from tallystick.runs.implicit_inputs import plain_fields
 from tallystick.runs.json_conversion import Types, unstored_result
-from tallystick.runs.losses import Allowed, first_loss
+from tallystick.runs.losses import SCALARS, Allowed, first_loss
 from tallystick.runs.own_objects import data_of, is_of_library
+from tallystick.runs.parameters import EFFECT_KEY, FILLED, OWNERS, STATE, Parameters
 from tallystick.runs.retry import ATTEMPTS, GiveUp, RetryPolicy
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
 
-EFFECT_KEY: Final = "effect_key"
-STATE: Final = "state"
-_FILLED: Final = frozenset({EFFECT_KEY, STATE})
 _USUAL_RETRY: Final = RetryPolicy()
 _SHAPES: Final = "$shapes"
 ONCE_CLASSES: Final = "$classes"
 """These keys stand among recorded arguments. No parameter has such a name, so older clients ignore them."""
-
-_OWNERS: Final = frozenset({"self", "cls"})
 
 _names: Final[dict[str, frozenset[tuple[str, str]]]] = {}
 """The functions of this process that have a `name`, so that no two share one."""
 
 EFFECTS: Final[dict[str, tuple[str, ...] | None]] = {}
 """By their stored labels, the option `identified_by` of the steps of this process that are effects in a workflow."""
+
+type _Inputs = tuple[dict[str, JSON], dict[str, object], dict[str, str]]
+"""The arguments of a call as JSON, the data in its other arguments, and the digests of its object's fields."""
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
@@ -59,7 +68,9 @@ class StepFunction:
         label: its name in the names of its steps.
         once_per: parameters that name a call that happens once for the agent's life.
         identified_by: the parameters that identify a call in a run; None for all.
-        accepts: its signature without the parameters that the run fills.
+        takes_key, takes_state: it has the parameter `effect_key`, and the parameter `state`.
+        module, former_label: the full name of its module, and its label in 0.2.0 if that was another one.
+        has_closure: it has captured variables of the functions around it.
         replacements: what tests have put in place of its body.
         is_tool: it calls a tool in the loop of a framework's agent, and so counts as an effect.
         is_effect: it is another call of such a loop that counts as an effect.
@@ -79,8 +90,12 @@ class StepFunction:
     once_per: tuple[str, ...]
     identified_by: tuple[str, ...] | None
     retry: RetryPolicy
-    signature: inspect.Signature
-    accepts: inspect.Signature
+    parameters: Parameters
+    takes_key: bool
+    takes_state: bool
+    module: str
+    former_label: str | None
+    has_closure: bool
     types: Types = field(repr=False)
     replacements: list[Callable[..., object]] = field(default_factory=list, compare=False, kw_only=True)
     is_tool: bool = field(default=False, kw_only=True)
@@ -105,16 +120,6 @@ class StepFunction:
             EFFECTS[stored_label(self.label)] = self.identified_by
 
     @property
-    def takes_key(self) -> bool:
-        """Whether it has the parameter `effect_key`."""
-        return EFFECT_KEY in self.signature.parameters
-
-    @property
-    def takes_state(self) -> bool:
-        """Whether it has the parameter `state`."""
-        return STATE in self.signature.parameters
-
-    @property
     def is_async(self) -> bool:
         """Whether it is a coroutine function."""
         return is_async(self.function)
@@ -126,16 +131,20 @@ class StepFunction:
             TypeError: they do not fit the function.
             Invalid: one of them cannot be converted to JSON.
         """
-        bound = self._bind(args, kwargs)
-        passed = set(bound.arguments)
-        bound.apply_defaults()
+        try:
+            arguments, passed = self.parameters.bind(args, kwargs)
+        except TypeError as error:
+            text = f"step {self.label}: {error}"
+            if filled := " and ".join(f"`{name}`" for name in self.parameters.filled):
+                text += f". The run fills {filled}: don't pass it, or rename the parameter if it means something else"
+            raise TypeError(text) from None
         # A default such as the marker NOT_GIVEN says nothing, and need not be JSON.
-        required = passed if self.identified_by is None else passed & set(self.identified_by)
+        required = passed if self.identified_by is None else {*passed}.intersection(self.identified_by)
         names = None if self.takes_key else self.identified_by  # With a key, the others are stored for a repetition.
-        given = self.as_json(bound.arguments, names, required)
+        given, owner = self.as_json(arguments, names, required), self.parameters.owner
         if self.takes_key:
-            self._check_unstored(bound.arguments, passed - given.keys() - {self.owner_parameter})
-        return StepCall(self, bound.arguments, given)
+            self._check_unstored(arguments, {*passed} - given.keys() - {owner})
+        return StepCall(self, arguments, given, arguments[owner] if owner else getattr(self.function, "__self__", None))
 
     def _check_unstored(self, arguments: Mapping[str, object], names: Collection[str]) -> None:
         """A connection may be left out, but a text that changes would reach the service under its old key."""
@@ -150,7 +159,7 @@ class StepFunction:
         self, arguments: Mapping[str, object], names: Collection[str] | None, required: Collection[str] = ()
     ) -> dict[str, JSON]:
         """Return the arguments with these names, or all, as JSON. Unless required, one that is no JSON is left out."""
-        given, owner = {}, self.owner_parameter
+        given, owner = {}, self.parameters.owner
         for name, value in arguments.items():
             if name != owner and (names is None or name in names):
                 try:
@@ -159,21 +168,6 @@ class StepFunction:
                     if name in required:
                         raise
         return given
-
-    @property
-    def owner_parameter(self) -> str | None:
-        """The name of its parameter `self` or `cls`, or None."""
-        first = next(iter(self.accepts.parameters), None)
-        return first if first in _OWNERS else None
-
-    def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
-        try:
-            return self.accepts.bind(*args, **kwargs)
-        except TypeError as error:
-            text = f"step {self.label}: {error}"
-            if filled := " and ".join(f"`{name}`" for name in self.signature.parameters if name in _FILLED):
-                text += f". The run fills {filled}: don't pass it, or rename the parameter if it means something else"
-            raise TypeError(text) from None
 
     def once_name(self, values: Sequence[object]) -> str:
         """Return the name of the step that happens once for these values of `once_per`."""
@@ -191,7 +185,7 @@ class StepFunction:
 
     def classes(self) -> Iterator[type]:
         """Yield the classes that the annotations of its parameters allow, at any depth."""
-        return self.types.classes(self.accepts.parameters)
+        return self.types.classes(self.parameters.accepted.parameters)
 
     def _to_json(self, name: str, value: object) -> JSON:
         try:
@@ -208,19 +202,20 @@ class StepFunction:
             raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
 
 
-@dataclass(frozen=True, slots=True)
-class StepCall:
+class StepCall(msgspec.Struct, frozen=True):
     """One call of a step.
 
     Attributes:
         arguments: the arguments by name, with defaults.
         given: the same as JSON, without `self`.
+        receiver: the object or the class whose method the step is, or None.
         is_restored: some arguments were made from stored JSON, which may differ from their own.
     """
 
     step: StepFunction
     arguments: Mapping[str, object]
     given: dict[str, JSON]
+    receiver: object
     is_restored: bool = False
 
     @property
@@ -287,7 +282,7 @@ class StepCall:
             name: self._types_of(name).convert(name, Shaped(given[name], shapes.get(name, {})))
             for name in self._differing(given)
         }
-        return replace(self, arguments={**self.arguments, **stored}, given={**self.given, **given}, is_restored=True)
+        return StepCall(self.step, {**self.arguments, **stored}, self.given | given, self.receiver, is_restored=True)
 
     def _types_of(self, name: str) -> Types:
         """A model or a dataclass without an annotation comes back as the class of this call's own argument."""
@@ -295,47 +290,48 @@ class StepCall:
         is_untyped = types.is_json(name) and stored_fields(kind) is not None
         return Types(self.step.function, **{name: kind}) if is_untyped else types
 
-    def bound(self, filled: Mapping[str, object]) -> inspect.BoundArguments:
-        """Return the arguments for the function, with the parameters that the run fills."""
-        values = {**self.arguments, **filled}
-        signature = self.step.signature
-        bound = inspect.BoundArguments(signature, {})
-        bound.arguments.update((name, values[name]) for name in signature.parameters if name in values)
-        return bound
-
     def run_plain(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
-        """Call a plain function and return its result as JSON."""
-        bound = self.bound(filled)
+        """Call a plain function and return its result as JSON. `filled` has the parameters that the run fills."""
+        args, kwargs = self.step.parameters.spread({**self.arguments, **filled})
         scope.runs()
-        with scope.entered(), self._refusing_changes(scope), Unfreezing():
-            with EndingForks() if scope.run.workflow else nullcontext():
-                result = self.step.body(*bound.args, **bound.kwargs)
-            return self._result(result)
+        with scope.entered():
+            before = self._inputs()
+            with _InBody(scope.run.workflow):
+                result = self.step.body(*args, **kwargs)
+            stored = self._result(result)
+            if before:
+                self._refuse_changes(scope, before)
+            return stored
 
     async def run_async(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
-        """Call a coroutine function and return its result as JSON.
+        """Do the same for a coroutine function."""
+        args, kwargs = self.step.parameters.spread({**self.arguments, **filled})
+        with scope.entered():
+            before = self._inputs()
+            with _InBody(scope.run.workflow):
+                result = self.step.body(*args, **kwargs)
+                if inspect.isawaitable(result):
+                    scope.runs(result)
+                    result = await result
+            stored = self._result(result)
+            if before:
+                self._refuse_changes(scope, before)
+            return stored
 
-        Raises:
-            TimeoutError: it has taken longer than its `timeout_s`.
-        """
+    async def run_timed(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
+        """Do the same for one with a `timeout_s`, and raise `TimeoutError` if it takes longer."""
         import asyncio  # `step_decorator` says why these are imported here.
 
         from tallystick.leases.watchdog import deadline_mover, renewed_for
+        from tallystick.runs.step_clock import StepClock
 
-        bound, timeout_s = self.bound(filled), self.step.retry.timeout_s
+        timeout_s = self.step.retry.timeout_s
         try:
             async with asyncio.timeout(timeout_s) as limit:
                 if timeout_s:
-                    from tallystick.runs.step_clock import StepClock
-
                     scope.clock = StepClock(timeout_s, deadline_mover(limit), stops_for_questions=self.step.is_tool)
-                with renewed_for(timeout_s), scope.entered(), self._refusing_changes(scope), Unfreezing():
-                    with EndingForks() if scope.run.workflow else nullcontext():
-                        result = self.step.body(*bound.args, **bound.kwargs)
-                        if inspect.isawaitable(result):
-                            scope.runs(result)
-                            result = await result
-                    return self._result(result)
+                with renewed_for(timeout_s):
+                    return await self.run_async(scope, filled)
         except TimeoutError as error:
             if not limit.expired():
                 raise
@@ -343,14 +339,9 @@ class StepCall:
         raise TimeoutError(f"step {self.step.label} took longer than {timeout_s} s; its effect may have happened")
 
     @property
-    def receiver(self) -> object:
-        """The object or the class whose method the step is, or None."""
-        return self.arguments.get(self.step.owner_parameter or "", getattr(self.step.function, "__self__", None))
-
-    @property
     def owner(self) -> object:
-        """The same, but None for a class."""
-        return None if isinstance(owner := self.receiver, type) else owner
+        """The same as `receiver`, but None for a class."""
+        return None if isinstance(self.receiver, type) else self.receiver
 
     def for_two_objects(self) -> Invalid:
         """Return the error for a call that equals an earlier one on another object."""
@@ -362,14 +353,18 @@ class StepCall:
             metadata={"step": self.step.label},
         )
 
-    @contextmanager
-    def _refusing_changes(self, scope: Scope) -> Iterator[None]:
-        """Fail the step if it changes an argument or its object, since a replay won't do that."""
+    def _inputs(self) -> _Inputs | None:
+        """Return what the step must not change, or None if it has only values that can't be changed."""
+        if self.receiver is None and SCALARS.issuperset(map(type, self.arguments.values())):
+            return None
         step, given, fields = self.step, self.given, self._public_fields()
         if self.is_restored or not (step.identified_by is None or step.takes_key):
             given = step.as_json(self.arguments, None)
-        objects = self._objects(given)
-        yield
+        return given, self._objects(given), fields
+
+    def _refuse_changes(self, scope: Scope, inputs: _Inputs) -> None:
+        """Fail the step if it has changed an argument or its object, since a replay won't do that."""
+        step, (given, objects, fields) = self.step, inputs
         changed = [
             name for name, before in given.items() if isinstance(before, dict | list) and self._differs(name, before)
         ]
@@ -391,7 +386,7 @@ class StepCall:
 
     def _objects(self, given: Collection[str]) -> dict[str, object]:
         """Return the data in the arguments that aren't JSON, apart from `self`."""
-        names = [name for name in self.arguments if name not in given and name != self.step.owner_parameter]
+        names = [name for name in self.arguments if name not in given and name != self.step.parameters.owner]
         package = (getattr(self.step.function, "__module__", None) or "").partition(".")[0] if names else ""
         return {name: data for name in names if (data := data_of(self.arguments[name], package)) is not None}
 
@@ -404,7 +399,7 @@ class StepCall:
     def _public_fields(self) -> dict[str, str]:
         """A library's own object may keep counters and sessions, on which the program doesn't rely."""
         owner = self.owner
-        if owner is None or (not self.step.owner_parameter and is_of_library(owner, "")):
+        if owner is None or (not self.step.parameters.owner and is_of_library(owner, "")):
             return {}
         return {name: each for name, each in plain_fields(owner).items() if not name.startswith("_")}
 
@@ -429,6 +424,22 @@ class Unfreezing:
             from tallystick.runs.stored_errors import unfreeze
 
             unfreeze(error.error if isinstance(error, GiveUp) else error)
+
+
+class _InBody(msgspec.Struct):
+    """Does what `Unfreezing` does, and in a workflow also what `EndingForks` does."""
+
+    workflow: str
+    pid: int = 0
+
+    def __enter__(self) -> None:
+        self.pid = os.getpid()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        if self.workflow and os.getpid() != self.pid:
+            end_fork(error, trace)
+        if error is not None:
+            Unfreezing().__exit__(kind, error, trace)
 
 
 def _is_agent(value: object) -> bool:
@@ -486,7 +497,6 @@ def step_function(
     retry = replace(retry, attempts=attempts)
     identifying = None if identified_by is None else _identifying(identified_by, signature, label, per)
     _check(function, signature, label, name, per, retry)
-    accepts = [each for key, each in signature.parameters.items() if key not in _FILLED]
     return StepFunction(
         function=function,
         label=label,
@@ -494,8 +504,12 @@ def step_function(
         once_per=per,
         identified_by=identifying,
         retry=retry,
-        signature=signature,
-        accepts=signature.replace(parameters=accepts),
+        parameters=Parameters(signature),
+        takes_key=EFFECT_KEY in signature.parameters,
+        takes_state=STATE in signature.parameters,
+        module=module_name(function),
+        former_label=former_name(function) if name is None else None,
+        has_closure=has_closure(function),
         types=Types(function),
     )
 
@@ -509,7 +523,7 @@ def _identifying(
     for name in names:
         if not isinstance(name, str) or name not in signature.parameters:
             raise _refused(label, f"has no parameter {name!r}, which identified_by names")
-        if name in _FILLED | _OWNERS:
+        if name in FILLED | OWNERS:
             raise _refused(label, f"cannot be identified by {name}. Name a parameter that its caller passes")
     return tuple(sorted(map(str, set(names))))
 
@@ -529,11 +543,11 @@ def _check(
             label, "has once_per and no name. Give it one that stays, as in step(name=..., once_per=...): "
             "a renamed function would do everything again"
         )  # fmt: skip
-    if missing := sorted(set(per) - (set(signature.parameters) - _FILLED)):
+    if missing := sorted(set(per) - (set(signature.parameters) - FILLED)):
         raise _refused(label, f"has no parameter {', '.join(missing)}, which once_per names")
     if (problem := retry.problem()) is not None:
         raise _refused(label, problem)
-    if retry.limit and (problem := retry.limit.problem(set(signature.parameters) - _FILLED)):
+    if retry.limit and (problem := retry.limit.problem(set(signature.parameters) - FILLED)):
         raise _refused(label, problem)
     if retry.timeout_s is not None and not is_async(function):
         raise _refused(

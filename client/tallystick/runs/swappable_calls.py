@@ -6,7 +6,6 @@ from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
 from tallystick.runs.identity import ASK
-from tallystick.runs.labels import is_of_program
 from tallystick.runs.lanes import Moment, here, may_swap
 from tallystick.runs.races.contestants import Contestant, contestants_in
 
@@ -23,7 +22,9 @@ class SwappableCalls:
         if (now := here()) is None:
             return False
         # A finished race has stored which of its contestants has made which call.
-        owner = next((each for each in contestants_in(call.caller.scope) if each.has_stored_calls), None)
+        scope, owner = call.caller.scope, None
+        if scope.run.replay.has_races:
+            owner = next((each for each in contestants_in(scope) if each.has_stored_calls), None)
         key = call.digest, call.given, owner
         before, self._last[key] = self._last.get(key), now
         return before is not None and may_swap(before, now)
@@ -36,8 +37,7 @@ class SwappableCalls:
 
 def is_known_by_order(call: Call) -> bool:
     """Return whether this is a step of the program or a question, with nothing but a count to set it apart."""
-    is_step = call.step is not None and call.once_per is None and is_of_program(call.caller.scope, call.label)
-    return is_step or (call.label == ASK and call.own_id is None)
+    return (call.is_own_step and call.once_per is None) or (call.label == ASK and call.own_id is None)
 
 
 def warn_of_swap(call: Call) -> None:

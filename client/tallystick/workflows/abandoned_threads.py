@@ -6,8 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from tallystick._warnings import WarningCode
@@ -73,16 +71,14 @@ class AbandonedThreads:
                 code=WarningCode.WORK_OUTLASTED,
             )
 
-    @contextmanager
-    def attempting(self, call: Call) -> Iterator[None]:
-        """Count the block as an attempt. Its thread may have been abandoned during a pause or the wait for a permit."""
+    def attempt_begins(self, call: Call) -> None:
+        """Record an attempt on a thread. That may have been abandoned during a pause or the wait for a permit."""
         self.check(call)
-        if call.caller.is_thread and (task := POOL_TASK.get()):
+        if task := POOL_TASK.get():
             self._blocking[call] = task.thread
-        try:
-            yield
-        finally:
-            self._blocking.pop(call, None)
+
+    def attempt_ends(self, call: Call) -> None:
+        self._blocking.pop(call, None)
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call. An adapter reports its own tools with `add_tool`."""

@@ -55,12 +55,13 @@ class CallOrder:
 
     def _check_step_or_question(self, call: Call) -> None:
         """A survey for each step would cost too much, so these are compared by their lanes."""
-        swappable = call.caller.scope.run.replay.swappable
-        if FRAMEWORK_LOOPS.get() or contestants_in(call.caller.scope):
+        replay = call.caller.scope.run.replay
+        swappable = replay.swappable
+        if FRAMEWORK_LOOPS.get() or (replay.has_races and contestants_in(call.caller.scope)):
             swappable.check_replayed(call)
             return
         is_swappable = swappable.add(call)
-        if (is_swappable and _may_refuse(call)) or self._was_refused(call):
+        if (is_swappable and _may_refuse(call)) or (DIVERGED in replay.notes.kinds and self._was_refused(call)):
             raise self._refusal(call)
         if is_swappable:
             warn_of_swap(call)

@@ -22,6 +22,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
+from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, EDIT_CONTEXT
@@ -66,11 +67,12 @@ class Cancellation:
 
     Attributes:
         open: by their keys, the calls in progress outside steps.
+        has_threads: a thread has made a call, or an async step has given work to one.
     """
 
     def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
         self.is_wanted = bool(stored.cancel)
-        self.is_delivered = False
+        self.is_delivered = self.has_threads = False
         self.open: Final[dict[str, Call]] = {}
         self._making: dict[str, Call] = {}
         """The calls in progress outside steps that had no stored outcome, and are being made."""
@@ -86,10 +88,8 @@ class Cancellation:
         """For the name of each call in progress, the key of the call outside steps that it belongs to."""
         self._tasks: dict[str, PoolTask | None] = {}
         """For the name of each call in progress on a thread, the task that makes it."""
-        self._last_call_s: WeakKeyDictionary[PoolTask, float] = WeakKeyDictionary()
-        """For the threads of an async function, when their last call outside steps ended."""
         self._given_up: set[PoolTask] = set()
-        """Those of them whose cleanup has taken longer than `THREAD_STEPS_S`."""
+        """The threads of an async function whose cleanup has taken longer than `THREAD_STEPS_S`."""
         self._at_work: dict[Call, bool] = {}
         """The calls that threads are making, each with whether it began before the cancel."""
         self._jobs: dict[str, dict[Future[object], bool]] = {}
@@ -113,6 +113,11 @@ class Cancellation:
         """The keys of the writes that are finished before they get the cancel."""
         self._news: asyncio.Future[None] | None = None
         self._delivering: asyncio.Task[None] | None = None
+
+    @lazy
+    def _last_call_s(self) -> WeakKeyDictionary[PoolTask, float]:
+        """For the threads of an async function, when their last call outside steps ended."""
+        return WeakKeyDictionary()
 
     def start(self) -> None:
         """Call this when the code has started."""
@@ -183,14 +188,16 @@ class Cancellation:
         self._outermost.pop(call.name, None)
         if (task := self._tasks.pop(call.name, None)) and not (self._code.is_blocking or call.caller.scope.inside):
             self._last_call_s[task] = self._loop.time()
-        self.rests(call)
-        is_awaited = is_cancel(error) or self.is_delivered or (error is not None and call.runs_program)
-        if call.name in self._jobs and not is_awaited:
-            self._leave_jobs(call.name, is_meant=error is None and (call.runs_program or call.attempts <= 1))
+        self._at_work.pop(call, None)
+        if call.name in self._jobs:
+            is_awaited = is_cancel(error) or self.is_delivered or (error is not None and call.runs_program)
+            if not is_awaited:
+                self._leave_jobs(call.name, is_meant=error is None and (call.runs_program or call.attempts <= 1))
         if call.key in self._open:
             del self._open[call.key]
             self._returned, self._returned_s = self._returned + 1, self._loop.time()
-            self._tell_news()
+            if self._news:
+                self._tell_news()
 
     def stored_seq(self, call: Call) -> int:
         """Return where an earlier execution has stored a cancel that the code has yet to get again, or 0."""
@@ -209,11 +216,12 @@ class Cancellation:
 
     async def admit(self, call: Call) -> None:
         """Take a call that has had its turn and is to be made, and raise the cancel if that is due."""
-        is_first = self.is_pending and self._earlier is None
-        if is_first and self._code.is_blocking and self._is_replaying and _is_write(call) and not self._is_early():
-            self._called_writes.add(call.key)  # as in `_finish_writes`
-        await self._raise_if_due(call)
-        self._is_replaying &= self._journal.is_behind(self._scope)
+        if self.is_wanted:
+            is_first = self.is_pending and self._earlier is None
+            if is_first and self._code.is_blocking and self._is_replaying and _is_write(call) and not self._is_early():
+                self._called_writes.add(call.key)  # as in `_finish_writes`
+            await self._raise_if_due(call)
+        self._is_replaying = self._is_replaying and self._journal.is_behind(self._scope)
         if not call.caller.scope.inside:
             self._making[call.key] = call
         if self.is_delivered and not call.caller.scope.inside:
@@ -259,6 +267,7 @@ class Cancellation:
     def add_job(self, name: str, job: Future[object]) -> None:
         """Record that the async step with this name has given work to a thread, which no cancel interrupts."""
         if name in self._outermost:
+            self.has_threads = True
             jobs = self._jobs.setdefault(name, {})
             jobs[job] = not self.is_delivered or self._outermost[name] in self._reached
             job.add_done_callback(jobs.pop)
@@ -299,7 +308,7 @@ class Cancellation:
             since_s: the loop's time from which `THREAD_STEPS_S` counts; by default now.
         """
         until_s = (since_s or self._loop.time()) + THREAD_STEPS_S
-        while not self._suspension.over.done():
+        while (self._at_work or self._jobs or is_cleanup) and not self._suspension.over.done():
             waiting = self.waiting_calls()
             calls = [call for call, is_earlier in self._at_work.items() if is_earlier or not is_cleanup]
             calls = [call for call in calls if self._outermost.get(call.name, "") not in waiting]

@@ -126,6 +126,8 @@ class _NoLease:
 class _DryControl(WorkflowControl):
     """Stops each call that has no stored outcome. `Agent.limit` needs none."""
 
+    makes_calls = False
+
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
         self.stopped: Final[list[Call]] = []
@@ -147,13 +149,14 @@ class _DryControl(WorkflowControl):
 class _DryExecution(Execution):
     """The check of one run. Its output goes to a writer that is never started."""
 
+    control_class = _DryControl
+
     def __init__(self, checker: Checker, found: workflow_pb2.RunResponse, workflow: Workflow[Any]) -> None:
         run, store, lease = found.run, checker.store, cast("ClaimedLease", _NoLease())
         run.has_run_before = bool(run.started_unix_ms)
         log, writer = checker.open_log(store, run.agent), OutputWriter(store)
         super().__init__(run, workflow, log, lease, writer, checker.blocking, lambda: None)
-        parts = self.step_output, self.delays, self._code, self.suspension, self.cancellation
-        self._replay.control = self._dry = _DryControl(run, store, *parts)
+        self._dry = cast("_DryControl", self.control)
         self._replay.journal.hold = self._note_hold
         self._divergence: Divergence | None = None
         self._limit_s, self._has_tried_write = checker.limit_s, False

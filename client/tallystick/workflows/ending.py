@@ -8,9 +8,7 @@ their code take another way, which a retry could then find stored.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
@@ -32,21 +30,19 @@ class Ending:
 
     def __init__(self, suspension: Suspension, cancellation: Cancellation, *, has_budget: bool) -> None:
         self._suspension, self._cancellation, self._has_budget = suspension, cancellation, has_budget
-        self._tasks: dict[Call, asyncio.Task[Any]] = {}
+        self._tasks: dict[Call, Any] = {}
+        """The task of each attempt."""
         self._scopes: dict[Call, Scope] = {}
         self._cancelled: set[asyncio.Task[Any]] = set()
         self._has_returned = False
 
-    @contextmanager
-    def attempting(self, call: Call) -> Iterator[None]:
-        """Count the block as an attempt, or raise `Suspended` if it may no longer begin."""
-        self.check(call)
-        self._tasks[call] = cast("asyncio.Task[Any]", asyncio.current_task())
-        try:
-            yield
-        finally:
-            del self._tasks[call]
-            self._scopes.pop(call, None)
+    def attempt_begins(self, call: Call) -> None:
+        """Count an attempt that `check` has let pass."""
+        self._tasks[call] = asyncio.current_task()
+
+    def attempt_ends(self, call: Call) -> None:
+        del self._tasks[call]
+        self._scopes.pop(call, None)
 
     def enters(self, call: Call, scope: Scope) -> None:
         """Record the scope in which the function of an attempt makes its calls."""
@@ -77,7 +73,8 @@ class Ending:
         """Call this when the function has ended. The run's calls leave their queues, and take no more messages."""
         self._has_returned = has_returned
         self._suspension.wind_down()
-        self._suspension.interrupt(Suspended(), self._takes_from_others)
+        if self._suspension.waits:
+            self._suspension.interrupt(Suspended(), self._takes_from_others)
         if self._cancellation.is_wanted and not self._cancellation.is_delivered:
             self.cancel()
 

@@ -123,6 +123,7 @@ class Execution:
     """
 
     replay_class = Replay
+    control_class: type[WorkflowControl] = WorkflowControl
 
     def __init__(
         self,
@@ -171,10 +172,7 @@ class Execution:
         )
         self.suspension.on_over, lease.on_lost = self.gate.open, self._on_lease_lost
         self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
-        parts = self._code, self.suspension, self.cancellation
-        self.control: Final = WorkflowControl(
-            stored, self.store, self.step_output, self.delays, *parts, self.cuts, self.restore
-        )
+        self.control: Final = self.control_class(self, stored, self._code)
         self._replay.stored_path = runtime.stored_path
         self._replay.control = self.control
         self._replay.journal.hold, self.run.survey = self._hold_run, self._code.survey
@@ -364,14 +362,17 @@ class Execution:
             await self.step_output.flush(inner)
             return result
 
-        async def make(call: Call) -> JSON:
-            await self._replay.notes.write()
-            in_step = self.suspension.in_step(inner, is_thread=caller.is_thread)
-            with self._replay.attempting(call), in_step, inner.entered():
-                self.control.ending.enters(call, inner)
+        async def attempt(call: Call) -> JSON:
+            self.control.ending.enters(call, inner)
+            with inner.entered():
                 return await run(
                     call.name, functools.wraps(effect)(lambda *args, **kwargs: flushed(effect(*args, **kwargs)))
                 )
+
+        async def make(call: Call) -> JSON:
+            await self._replay.notes.write()
+            in_step = partial(self.suspension.in_step, inner, partial(attempt, call), is_thread=caller.is_thread)
+            return await self._replay.as_attempt(call, in_step)
 
         return await self._replay.call(Call(caller, NAMED_STEP, digest_of([NAMED_STEP, name]), name, once_per=()), make)
 

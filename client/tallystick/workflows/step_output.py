@@ -11,6 +11,7 @@ import orjson
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._util.lazy import lazy
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.call import Call
 from tallystick.runs.identity import function_in
@@ -32,6 +33,7 @@ class StepOutput:
 
     Attributes:
         attempts: the number of the newest attempt at each step, which its output carries.
+        has_events: the code has emitted or reported something, or text has been withdrawn.
     """
 
     def __init__(self, stored: RunInfo, store: WorkflowStore, log: AgentLog, output: Output) -> None:
@@ -43,20 +45,36 @@ class StepOutput:
         self._earlier_steps_with_text: set[str] | None = None
         self._new_labels: set[str] = set()
         self._cancelled_in: dict[str, list[tuple[str, int]]] = {}
-        self._attempts_with_text: WeakSet[Scope] = WeakSet()
-        self._has_figures: WeakKeyDictionary[Scope, bool] = WeakKeyDictionary()
-        """For each attempt that has called `usage`, whether it has passed any figure."""
-        self._reported: WeakKeyDictionary[Scope, set[str]] = WeakKeyDictionary()
-        """Under a budget, the figures of each attempt at an outermost step, including those of the calls in it."""
         self._uncountable: dict[str, set[str]] = {}
         """The figures of each step function that the budget couldn't count."""
-        self._earlier: WeakKeyDictionary[Scope, list[OutputEvent]] = WeakKeyDictionary()
-        self._streams: WeakKeyDictionary[Scope, TextStream] = WeakKeyDictionary()
         self._streaming = threading.RLock()
+        self.has_events = False
+
+    @lazy
+    def _attempts_with_text(self) -> WeakSet[Scope]:
+        return WeakSet()
+
+    @lazy
+    def _has_figures(self) -> WeakKeyDictionary[Scope, bool]:
+        """For each attempt that has called `usage`, whether it has passed any figure."""
+        return WeakKeyDictionary()
+
+    @lazy
+    def _reported(self) -> WeakKeyDictionary[Scope, set[str]]:
+        """Under a budget, the figures of each attempt at an outermost step, including those of the calls in it."""
+        return WeakKeyDictionary()
+
+    @lazy
+    def _earlier(self) -> WeakKeyDictionary[Scope, list[OutputEvent]]:
+        return WeakKeyDictionary()
+
+    @lazy
+    def _streams(self) -> WeakKeyDictionary[Scope, TextStream]:
+        return WeakKeyDictionary()
 
     def add(self, scope: Scope, kind: OutputKind.ValueType, value: object) -> None:
         """Add an event. Any thread may call this."""
-        value = to_json(value)
+        value, self.has_events = to_json(value), True
         if scope.inside and not scope.attempt:  # It is the effect of `agent.step`.
             self.begin_attempt(scope, int(self._stored.has_run_before))
         if not (scope.inside and kind == OUTPUT_KIND_VALUE and (guard := scope.run.replay.guard)):
@@ -148,6 +166,11 @@ class StepOutput:
 
     async def flush(self, scope: Scope) -> None:
         """Store the output of a step before its result, since a kept step emits nothing again."""
+        if self.has_events or scope.attempt > 1:
+            await self._flush(scope)
+        self._completed.add(scope.inside)
+
+    async def _flush(self, scope: Scope) -> None:
         self.end_text(scope)
         if scope.attempt > 1:
             await self._withdraw_skipped(scope)
@@ -168,7 +191,6 @@ class StepOutput:
                 except Invalid:  # A held run gets no error.
                     self._uncountable[step] = reported
                     raise
-        self._completed.add(scope.inside)
 
     async def flush_all(self) -> None:
         """Store the output so far, before a result that a framework keeps."""
@@ -215,6 +237,7 @@ class StepOutput:
         return [name for name, attempt in self._cancelled_in.pop(outer, ()) if self.attempts[name] == attempt]
 
     def _reset(self, name: str) -> None:
+        self.has_events = True
         self._steps_with_text.discard(name)
         self._output.add(OutputEvent(kind=OUTPUT_KIND_RESET, step=self._label(name), attempt=self.attempts[name]))
 

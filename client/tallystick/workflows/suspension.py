@@ -12,7 +12,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode, warn
@@ -136,7 +136,7 @@ class Suspension:
         self._behind_blocks = 0
         self._inner_waits: set[Wait] = set()
         self._waits_at_cancel: set[Wait] = set()
-        self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
+        self._in_steps: dict[Scope, asyncio.Task[Any] | None] = {}
         self._async_steps: set[Scope] = set()
         self._open_loops: dict[object, int] = {}
         """The loops of frameworks, each with the number of its calls that have not returned."""
@@ -148,6 +148,11 @@ class Suspension:
         self._idle_timer: asyncio.Handle | None = None
         self._decided: asyncio.Event | None = None
         """Exists while the idle timer is due at once."""
+
+    @property
+    def is_stopping(self) -> bool:
+        """False as long as `before_making`, `check_not_held` and `check_not_over` let all calls pass."""
+        return bool(self.is_handed_back or self.parked or self._on_hold or self.suspending or self.over.done())
 
     @property
     def needs_worker(self) -> bool:
@@ -386,14 +391,13 @@ class Suspension:
         finally:
             self._readers -= 1
 
-    @contextmanager
-    def in_step(self, scope: Scope, *, is_thread: bool) -> Iterator[None]:
-        """Let `abandon` end the block. A thread continues its step, but nothing waits for that any longer."""
-        self._in_steps[scope] = cast("asyncio.Task[Any]", asyncio.current_task())
+    async def in_step[T](self, scope: Scope, work: Callable[[], Awaitable[T]], *, is_thread: bool) -> T:
+        """Let `abandon` end the work of a step. A thread continues its step, but nothing waits for that any longer."""
+        self._in_steps[scope] = asyncio.current_task()
         if not is_thread:
             self._async_steps.add(scope)
         try:
-            yield
+            return await work()
         except asyncio.CancelledError:
             if is_thread and self.over.done():
                 raise suspended() from None
@@ -550,5 +554,5 @@ class Suspension:
     def _interrupt_steps(self) -> None:
         """Cancel the async steps that have outlasted the wait of a hold. One that is in a call ends with that call."""
         for scope, task in self._in_steps.items():
-            if scope in self._async_steps and not (scope in self._on_hold or scope.open_calls):
+            if task and scope in self._async_steps and not (scope in self._on_hold or scope.open_calls):
                 task.cancel()

@@ -1,9 +1,9 @@
 """A refusal is an error in a new run, and a hold in a run that an earlier release has begun."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 import tallystick
 from tallystick import Invalid

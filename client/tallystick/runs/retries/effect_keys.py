@@ -34,7 +34,12 @@ _KEY_CHARS: Final = 32
 
 
 class EffectKeys:
-    """The keys of one execution. The *owner* of a key is the name of the call from which that key follows."""
+    """The keys of one execution. The *owner* of a key is the name of the call from which that key follows.
+
+    Attributes:
+        now: returns a mark for `take`.
+        has_failures: a call has left its key. Until then, only a call that fails has to be reported.
+    """
 
     def __init__(self, replay: Replay) -> None:
         self._replay, self._notes = replay, replay.notes
@@ -50,7 +55,8 @@ class EffectKeys:
         self._twins: dict[str, tuple[str, str]] = {}
         """For a call inside an heir, the owner of its key, and `undo` as in `leave`."""
         self._ended_at: dict[str, float] = {}
-        self._clock = itertools.count(1)
+        self.now: Final = itertools.count(1).__next__
+        self.has_failures = False
 
     def load(self) -> None:
         """Take the notes of earlier executions."""
@@ -61,10 +67,6 @@ class EffectKeys:
         self._heirs = {each.value["key_taken_by"]: each for each in notes if "key_taken_by" in each.value}
         for heir in filter(None, map(self._heir, self._heirs)):
             self._open[heir.value["match"]].pop(heir.value["from"], None)
-
-    def now(self) -> int:
-        """Return a mark for `take`."""
-        return next(self._clock)
 
     # The keys
 
@@ -215,7 +217,7 @@ class EffectKeys:
 
     def _add_failed(self, note: Note) -> None:
         name = note.value["key_left_by"]
-        self._failed[name] = note
+        self._failed[name], self.has_failures = note, True
         self._labels.add(note.value["label"])
         if note.value["is_settled"]:
             self._settled.add(note.value["owner"])

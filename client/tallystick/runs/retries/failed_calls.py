@@ -15,7 +15,6 @@ from tallystick.errors import Invalid, TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
 from tallystick.runs.identity import CHILD, function_in
-from tallystick.runs.labels import is_of_program
 from tallystick.runs.lanes import LANE
 from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
 from tallystick.runs.origin import OWN_ERROR, STORED_ERROR
@@ -49,7 +48,7 @@ logger = logging.getLogger(__name__)
 def may_undo(call: Call) -> bool:
     """Return whether a call may undo earlier work. An adapter's own steps don't, such as one that saves a turn."""
     if call.step and not call.effect:
-        return is_of_program(call.caller.scope, call.label)
+        return call.is_own_step
     return call.does_work or call.label in _UNDOING
 
 

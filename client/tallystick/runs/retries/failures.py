@@ -120,7 +120,8 @@ class Failures:
 
     def call_begins(self, label: str, handling: BaseException | None) -> int:
         """Record that the code makes a call, and return its number."""
-        handling = self.own(handling)
+        if handling is not None:
+            handling = self.own(handling)
         self._calls += 1
         self._last_calls[id(handling)] = (handling, self._calls, label)
         return self._calls
@@ -175,10 +176,12 @@ class Failures:
 
     def step_runs(self, call: Call) -> None:
         """Record that a step of the program, a child or a write begins, or gets its stored outcome."""
-        self._last_steps[id(self.own(call.caller.handling))] = self._entry(call)
+        entry = self._entry(call)
+        self._last_steps[id(entry[0])] = entry
 
     def _entry(self, call: Call) -> tuple[BaseException | None, int, str]:
-        handling = self.own(call.caller.handling)
+        if (handling := call.caller.handling) is not None:
+            handling = self.own(handling)
         # A cleanup after a cancel counts as one more call, since it may follow the error of a sibling.
         follows_error = isinstance(handling, asyncio.CancelledError) and not call.is_in_loser
         return handling, self._calls + follows_error, call.label
