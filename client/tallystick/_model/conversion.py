@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from pathlib import PurePath
-from typing import Any, Final, cast
+from typing import Any, Final, TypeGuard, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -43,8 +43,17 @@ def to_json(value: object, *, has_unset_nulls: bool = True) -> JSON:
     Raises:
         Invalid: it cannot be converted; the message names the type.
     """
+    if _is_simple(value):
+        return value
     converted, text = _checked(value, _dumped if has_unset_nulls else _without_unset_nulls)
     return _with_references(converted, text)
+
+
+def _is_simple(value: Any) -> TypeGuard[JSON]:
+    """Return whether a value is one of the most common scalars, which need neither a conversion nor a check."""
+    if (kind := type(value)) is str:
+        return bool(value.isascii())
+    return value is None or kind is bool or (kind is int and -(2**63) <= value < 2**64)
 
 
 def _checked(value: object, dump: _Dump) -> tuple[JSON, bytes]:
@@ -91,6 +100,8 @@ def sent_json(value: object) -> JSON:
 
 def argument_json(value: object) -> JSON:
     """Do the same as `to_json`, but with text for bytes in UTF-8: both name the same call."""
+    if _is_simple(value):
+        return value
     converted, text = _checked(value, _dumped)
     converted = _with_references(converted, text)
     return converted if text.isascii() or START_UTF8 not in text else _with_text(converted)

@@ -67,6 +67,7 @@ from tallystick.runs.lasting import OnceOrders, is_mark_of, marking
 from tallystick.runs.limits.spare_threads import collecting_jobs
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.lookalikes import classes_in, has_objects
+from tallystick.runs.losses import SCALARS
 from tallystick.runs.matching import Matching
 from tallystick.runs.notes import BEGUN, CANCELLED, CHILD_BEGUN, COUNTED, CUT, FAILURE, KEYED, Note, Notes
 from tallystick.runs.origin import Origin, arguments_text
@@ -538,7 +539,7 @@ class Replay:
             await self.once_orders.check(call.label, call.once_per)
         if call.step:
             values = [call.step.arguments[name] for name in call.step.identity]
-            classes = classes_in(values)
+            classes = "" if SCALARS.issuperset(map(type, values)) else classes_in(values)
             call.classes = marks_with_subclass_fields(values) if call.effect and has_objects(classes) else classes
         elif call.values and (call.values.is_sent or call.label.startswith(CHILD)):
             call.classes = classes_in([call.values.objects])

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 from tallystick._model.json import JSON
 from tallystick._util.blocks import within
@@ -22,13 +22,16 @@ from tallystick.runs.notes import BEGUN
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.retries.failed_calls import may_undo
 from tallystick.runs.retry import exit_as_error, mark_ordinary
+from tallystick.runs.run import Run
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.abandoned_threads import AbandonedThreads
 from tallystick.workflows.call_order import CallOrder
-from tallystick.workflows.cancellation import is_cancel
+from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code, suspended
+from tallystick.workflows.cut_waits import CutWaits
+from tallystick.workflows.delays import Delays
 from tallystick.workflows.direct_model_calls import DirectModelCalls
 from tallystick.workflows.ending import Ending
 from tallystick.workflows.failed_cleanups import (
@@ -38,16 +41,37 @@ from tallystick.workflows.failed_cleanups import (
     is_in_loser,
 )
 from tallystick.workflows.late_spending import LateSpending
+from tallystick.workflows.restores import Restore
 from tallystick.workflows.skipped_cleanups import SkippedCleanups
 from tallystick.workflows.step_output import StepOutput
+from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.uncounted_calls import counts_models, watching_calls
 from tallystick.workflows.values import Cancelled, Suspended
 
-if TYPE_CHECKING:
-    from tallystick.workflows.execution import Execution
-
 RUN_CALLS: Final = 10_000
 """Maximum number of calls in one run of a workflow, since each wake-up replays them."""
+
+
+class Parts(Protocol):
+    """The parts of an execution. Some are created when they are first used."""
+
+    @property
+    def run(self) -> Run: ...
+    @property
+    def store(self) -> WorkflowStore: ...
+    @property
+    def suspension(self) -> Suspension: ...
+    @property
+    def cancellation(self) -> Cancellation: ...
+    @property
+    def step_output(self) -> StepOutput: ...
+    @property
+    def delays(self) -> Delays: ...
+    @property
+    def cuts(self) -> CutWaits: ...
+    @property
+    def restore(self) -> Restore: ...
 
 
 class WorkflowControl:
@@ -60,7 +84,7 @@ class WorkflowControl:
 
     makes_calls = True
 
-    def __init__(self, execution: Execution, stored: workflow_pb2.RunInfo, code: Code) -> None:
+    def __init__(self, execution: Parts, stored: workflow_pb2.RunInfo, code: Code) -> None:
         self._execution, self._stored, self._store, self._code = execution, stored, execution.store, code
         self._suspension, self._cancellation = execution.suspension, execution.cancellation
         self._notes = execution.run.replay.notes
