@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Self, cast, overload
+from typing import Any, Self, overload
 
 
 class lazy[T]:  # noqa: N801 - a decorator, as `property` is
@@ -20,4 +20,7 @@ class lazy[T]:  # noqa: N801 - a decorator, as `property` is
     @overload
     def __get__(self, owner: object, kind: type | None = None) -> T: ...
     def __get__(self, owner: object, kind: type | None = None) -> T | Self:
-        return self if owner is None else cast("T", vars(owner).setdefault(self._name, self._create(owner)))
+        if owner is None:
+            return self
+        created: T = vars(owner).setdefault(self._name, self._create(owner))
+        return created

@@ -94,7 +94,7 @@ class Run:
         self.replay: Final = replay
         self.asking: Final = asking
         self.workflow: Final = workflow
-        self.execution: Final = execution
+        self.execution = execution
         self.loop: Final = asyncio.get_running_loop()
         self.submit: Final[Submit[JSON]] = submit or partial(asyncio.run_coroutine_threadsafe, loop=self.loop)
         self.threads: Final[dict[object, int]] = {}

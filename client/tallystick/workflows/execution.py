@@ -13,11 +13,12 @@ import hashlib
 import inspect
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
+from weakref import proxy
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
@@ -59,6 +60,7 @@ from tallystick.workflows.cut_waits import CutWaits
 from tallystick.workflows.delays import Delays
 from tallystick.workflows.failed_children import FailedChildren
 from tallystick.workflows.hold import Hold
+from tallystick.workflows.last_use import after_last_use, ignore_ended
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.overwrites import ContextReads, Overwrites, ParallelWrites
 from tallystick.workflows.restores import Restore
@@ -150,7 +152,6 @@ class Execution:
         self.is_end_stored = False
         self._was_stopped = self._has_given_up = False
         self._calls: ClientCalls = self.store.calls
-        self._writer = Writer(self._calls, self.store.namespace, stored.token, lambda: lease.is_lost, self._refusal)
         self._people = self.store.questions
         self._people.storing = self._storing_question
         self._stored, self._workflow, self._agent, self._agent_log = stored, workflow, agent, log
@@ -160,22 +161,24 @@ class Execution:
 
         runtime, name = self._calls.runtime, steps_name(stored.token)
         test = UNDER_TEST.get()
-        answer = test.answer if test else self._answer
+        answer = test.answer if test else _answer
         self._replay = self.replay_class(self.agent[1], name, log, self.gate, runtime.rng, self._calls.guard)
         asking = Asking(self.agent, self._replay, runtime.unix_ms, answer, stored.token, self._people)
         submit = blocking.submit if blocking else None
         self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)
         self._scope = Scope(self.run)
+        refused = partial(_refusal, self._scope)
+        self._writer = Writer(self._calls, self.store.namespace, stored.token, lambda: lease.is_lost, refused)
         self._code = Code(self._scope, is_blocking=blocking is not None)
         self.suspension: Final = Suspension(
             stored, self._code, lease, self._replay.notes, WAITING_S, self._store_suspension, on_change
         )
         self.suspension.on_over, lease.on_lost = self.gate.open, self._on_lease_lost
         self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
-        self.control: Final = self.control_class(self, stored, self._code)
+        self.control: Final = self.control_class(proxy(self), stored, self._code)
         self._replay.stored_path = runtime.stored_path
         self._replay.control = self.control
-        self._replay.journal.hold, self.run.survey = self._hold_run, self._code.survey
+        self._replay.journal.hold, self.run.survey = _hold_run, self._code.survey
         if test:
             self._replay.skips_pauses = True
             self.suspension.press()
@@ -197,7 +200,7 @@ class Execution:
 
     @lazy
     def output(self) -> Output:
-        return Output(self._output_writer, self._stored, self.abandon, self.cancel)
+        return Output(self._output_writer, self._stored, self.suspension.abandon, self.cancel)
 
     @lazy
     def step_output(self) -> StepOutput:
@@ -244,6 +247,7 @@ class Execution:
     async def execute(self) -> None:
         """Run the function, and store how it has ended unless the run was suspended."""
         WRITER.set(self._writer)
+        after_last_use(self._break_cycles)
         deadline = None
         if (self._stored.deadline_unix_ms or self._stored.timeout_ms) and not self._stored.cancel:
             deadline = asyncio.create_task(self._watch_deadline())
@@ -264,6 +268,8 @@ class Execution:
             for task in (deadline, self._code.future, self.suspension.suspending, holding):
                 if task is not None:
                     task.cancel()
+            if self._code.main and self._code.main.done():
+                ignore_ended(self._code.main)
             if deadline:
                 await asyncio.wait([deadline])
 
@@ -383,15 +389,6 @@ class Execution:
                 f"run {self.id!r} cannot wait for a run of its own agent {agent!r}, which executes one run at a time",
                 reason=Reason.RUN_CIRCLE,
             )
-
-    def _refusal(self, error: TallystickError) -> BaseException:
-        return refusal(CURRENT.get() or self._scope, error)
-
-    async def _answer(self, call: Call, question: Question, timeout_s: float | None, check_type: CheckType) -> JSON:
-        return await self.waits.answer(call, question, timeout_s, check_type)
-
-    async def _hold_run(self, scope: Scope, difference: Difference) -> NoReturn:
-        await self.hold.stop(scope, difference)
 
     # The life of the execution
 
@@ -617,6 +614,15 @@ class Execution:
         has_ended = run.status in (workflow_pb2.RUN_STATUS_DONE, workflow_pb2.RUN_STATUS_CANCELLED)
         return has_ended or run.number != self.number
 
+    def _break_cycles(self) -> None:
+        """Let an execution whose run has ended be freed without the garbage collector. See `last_use.py`."""
+        if self.is_end_stored:
+            run = self.run
+            run.execution = run.survey = run.main_task = run.replay.control = self._scope.task = None
+            run.cancels.on_passed = self.output.on_over_budget = lambda: None
+            self._people.storing = nullcontext
+            del self.suspension.store
+
     def _on_watcher_end(self, owner: asyncio.Task[object] | None, watcher: asyncio.Task[None]) -> None:
         """Give the run up after a stray cancel, or it would miss its deadline."""
         if watcher.cancelled() and not self.suspension.over.done() and owner is not None and not owner.cancelling():
@@ -647,6 +653,18 @@ class Execution:
                 await self.tell_node(deadline_unix_ms=self._stored.deadline_unix_ms)
             await self.waits.sleep_until(self._stored.deadline_unix_ms)
             await self.store.write(lambda stub: stub.CancelRun, request)
+
+
+def _refusal(scope: Scope, error: TallystickError) -> BaseException:
+    return refusal(CURRENT.get() or scope, error)
+
+
+async def _answer(call: Call, question: Question, timeout_s: float | None, check_type: CheckType) -> JSON:
+    return await cast("Execution", call.caller.scope.run.execution).waits.answer(call, question, timeout_s, check_type)
+
+
+async def _hold_run(scope: Scope, difference: Difference) -> NoReturn:
+    await cast("Execution", scope.run.execution).hold.stop(scope, difference)
 
 
 def current_execution() -> Execution | None:

@@ -58,7 +58,7 @@ class Output:
         self._writer = writer
         self._run = run
         self._on_lost = on_lost
-        self.on_over_budget: Final = on_over_budget
+        self.on_over_budget = on_over_budget
         self.is_over_budget = run.cancel == workflow_pb2.RUN_CANCEL_REQUESTED and bool(run.cancel_detail)
         self._events: deque[tuple[Sequence[workflow_pb2.OutputEvent], DeferredBegin | None]] = deque()
         """The events of one item are stored atomically."""

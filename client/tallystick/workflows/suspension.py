@@ -128,7 +128,7 @@ class Suspension:
         self.on_over: Callable[[], None] | None = None
         self.suspending: asyncio.Task[None] | None = None
         self._stored, self._code, self._lease, self._notes = stored, code, lease, notes
-        self._patience_s, self._store, self._on_change = patience_s, store, on_change
+        self._patience_s, self.store, self._on_change = patience_s, store, on_change
         self._held = 0
         self._queued = 0
         self._parallel_inner_calls = 0
@@ -540,7 +540,7 @@ class Suspension:
 
     async def _suspend(self, request: workflow_pb2.SuspendRunRequest) -> None:
         try:
-            await self._store(request)
+            await self.store(request)
         except TallystickError as error:
             if error.reason is Reason.RUN_CIRCLE:
                 self.suspending, awaited = None, int(error.metadata["awaited"])
