@@ -8,10 +8,10 @@ import os
 import signal
 import sqlite3
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 
-calls, others = Counter(), Counter()
+calls, others = defaultdict(int), defaultdict(int)  # The methods of a `Counter` would be counted as calls.
 monitoring = sys.monitoring
 TOOL = monitoring.PROFILER_ID
 
@@ -44,10 +44,14 @@ def counted(sync):
     return count_sync
 
 
+def count_statement(text):
+    # The text has the values in it, so only the first words tell statements apart.
+    others[f"SQL {' '.join(text.split()[:6])[:60]}"] += 1
+
+
 def connect(*arguments, plain=sqlite3.connect, **options):
     connection = plain(*arguments, **options)
-    # The text has the values in it, so only the first words tell statements apart.
-    connection.set_trace_callback(lambda text: others.update([f"SQL {' '.join(text.split()[:6])[:60]}"]))
+    connection.set_trace_callback(count_statement)
     return connection
 
 
