@@ -8,7 +8,7 @@
     finally:
         call.end(result)
 
-A stream also calls `open`, `admit_more` for its messages, and waits for `revoked`.
+A stream also calls `open`, `admit_more` for its messages, and runs within `until_revoked`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from urllib.parse import unquote
 
 from tallystick.errors import Denied, TallystickError, Unavailable
@@ -311,22 +311,24 @@ class Admission:
                 caller.identity, caller.source, self._name, namespace, names, self._decided_at, self._details
             )
 
-    async def revoked(self) -> Denied:
-        """Wait until the rules refuse an open stream or its token expires, and return the error."""
-        changed = asyncio.Event()
-        unsubscribe = self._caller.guard.active.subscribe(changed.set)
+    async def until_revoked[T](self, work: Callable[[], Awaitable[T]]) -> T:
+        """Serve an open stream in the current task, which is interrupted if the stream loses its access.
+
+        Raises:
+            Denied: the rules refuse the stream now, or its token has expired.
+        """
+        self.recheck()
+        watch = _RevocationWatch(self._check, self._until_expiry_s)
+        unsubscribe = self._caller.guard.active.subscribe(watch.look_soon)
         try:
-            while True:
-                changed.clear()
-                try:
-                    self._check()
-                except Denied as error:
-                    return error
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._until_expiry_s()):
-                        await changed.wait()
+            return await work()
+        except asyncio.CancelledError:
+            if watch.is_only_cancel:
+                raise cast("Denied", watch.refusal) from None
+            raise
         finally:
             unsubscribe()
+            watch.end()
 
     def end(self, result: str = OK) -> None:
         """Audit the end: `OK`, `CANCELLED` or the reason of an error. Further calls do nothing."""
@@ -421,6 +423,47 @@ class Admission:
             return None
         left_s = (identity.expires_unix_ms - self._caller.guard.unix_ms()) / 1000
         return min(max(left_s, limits.EXPIRY_MIN_S), limits.EXPIRY_MAX_S)
+
+
+class _RevocationWatch:
+    """Cancels the current task once a check raises `Denied`. It looks when it is told to, and when a token expires."""
+
+    def __init__(self, check: Callable[[], None], until_expiry_s: Callable[[], float | None]) -> None:
+        self._check, self._until_expiry_s = check, until_expiry_s
+        self._task = cast("asyncio.Task[object]", asyncio.current_task())
+        self._cancels_before = self._task.cancelling()
+        self._timer: asyncio.TimerHandle | None = None
+        self.refusal: Denied | None = None
+        self._look_in(until_expiry_s())
+
+    @property
+    def is_only_cancel(self) -> bool:
+        """Whether it has cancelled the task, and nobody else has."""
+        return self.refusal is not None and self._task.cancelling() == self._cancels_before + 1
+
+    def look_soon(self) -> None:
+        if self.refusal is None:
+            self._look_in(0)
+
+    def end(self) -> None:
+        """Stop looking, and take the cancel back."""
+        self._look_in(None)
+        if self.refusal is not None:
+            self._task.uncancel()
+
+    def _look_in(self, delay_s: float | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if delay_s is None else self._task.get_loop().call_later(delay_s, self._look)
+
+    def _look(self) -> None:
+        try:
+            self._check()
+        except Denied as error:
+            self.refusal = error
+            self._task.cancel()
+        else:
+            self._look_in(self._until_expiry_s())
 
 
 class Refusals:

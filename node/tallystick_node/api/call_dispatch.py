@@ -203,13 +203,25 @@ class _SharedStream(CallContext):
     def __init__(self, caller: Caller, send: Callable[[Any], None]) -> None:
         super().__init__(caller, math.inf)
         self._send = send
-        self.is_wanted = asyncio.Event()
-        self.is_wanted.set()
+        self.is_wanted = True
+        self._asked: asyncio.Future[None] | None = None
+
+    def resume(self) -> None:
+        """Record that the client asks for the next message."""
+        self.is_wanted = True
+        if self._asked is not None and not self._asked.done():
+            self._asked.set_result(None)
+
+    async def take_turn(self) -> None:
+        """Wait until the client has asked for a message, which the caller must then send."""
+        while not self.is_wanted:
+            self._asked = asyncio.get_running_loop().create_future()
+            await self._asked
+        self.is_wanted = False
 
     async def write(self, message: Any) -> None:
         """Send a message once the client has asked for it."""
-        await self.is_wanted.wait()
-        self.is_wanted.clear()
+        await self.take_turn()
         self._send(message)
 
 
@@ -275,7 +287,7 @@ class CallDispatch:
         """Start the calls of a message, and cancel those that the client no longer waits for."""
         for call_id in message.resumed:
             if call_id in self._streams:
-                self._streams[call_id].is_wanted.set()
+                self._streams[call_id].resume()
             else:
                 self.fail(call_id, Unavailable("the stream has ended"))
         for call_id in message.cancelled:
@@ -368,12 +380,11 @@ class CallDispatch:
             try:
                 await method.handle(call.request, stream)
             except grpc.aio.AbortError:
-                await stream.is_wanted.wait()
-                stream.is_wanted.clear()
+                await stream.take_turn()
                 self._put_status(call.id, *stream.status)
 
         def on_end(_: object) -> None:
-            if self._streams.get(call.id) is stream and self._streams.pop(call.id).is_wanted.is_set():
+            if self._streams.get(call.id) is stream and self._streams.pop(call.id).is_wanted:
                 self.fail(call.id, refusal or Unavailable("the stream has ended"))
 
         self._streams[call.id], stream.task = stream, self._loop.create_task(serve())

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
-from tallystick.errors import Reason, TallystickError
+from tallystick.errors import TallystickError
 from tallystick_node.api import calls
 from tallystick_node.api.calls import GroupedCall, Servicer, Together, Write
 from tallystick_node.api.headers import Headers, revisions_are_of
@@ -45,12 +45,7 @@ class GroupedWrites:
         try:
             outcomes = await self._log.propose(batch, calls.timeout_s(min(group, key=attrgetter("ends_s"))))
         except TallystickError as error:
-            for at in writes:
-                if error.reason is Reason.DISK_FULL:  # Some commands may use the disk's reserve, but not with others.
-                    group[at].serve_alone()
-                else:
-                    results[at] = error
-            return results
+            return [error if at in writes else result for at, result in enumerate(results)]
         header = self._headers.make()
         for (at, write), outcome in zip(writes.items(), outcomes, strict=True):
             try:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.workflows.records import RunRecord
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{limits.NAME_CHARS - 1}}}")
+_THREE_NAMES: Final = re.compile(" ".join([_NAME.pattern] * 3))
 
 
 def is_name(name: str) -> bool:
@@ -71,9 +72,10 @@ def check_count(field: str, count: int, limit: int) -> None:
 
 def check_target(target: Target) -> None:
     """Raise `Invalid` (`INVALID_NAME`) unless namespace, agent and branch are valid names."""
-    check_name("namespace", target.namespace)
-    check_name("agent", target.agent)
-    check_name("branch", target.branch)
+    if _THREE_NAMES.fullmatch(f"{target.namespace} {target.agent} {target.branch}") is None:
+        check_name("namespace", target.namespace)
+        check_name("agent", target.agent)
+        check_name("branch", target.branch)
 
 
 def check_targets(targets: Sequence[Target], namespace: str) -> None:

@@ -255,18 +255,7 @@ class _GuardedRoom:
 
     async def serve(self, socket: ServerConnection) -> None:
         """Do as `serve_client`, and raise `Denied` as soon as the access is revoked or the token expires."""
-        revoked = asyncio.create_task(self._call.revoked())
-        serving = asyncio.create_task(serve_client(socket, self))
-        serving.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
-        try:
-            await asyncio.wait((serving, revoked), return_when=asyncio.FIRST_COMPLETED)
-            if not serving.done():
-                raise revoked.result()
-            serving.result()
-        finally:
-            revoked.cancel()
-            serving.cancel()
-            await asyncio.wait((serving, revoked))
+        await self._call.until_revoked(lambda: serve_client(socket, self))
 
     async def merge(self, updates: Sequence[bytes]) -> bool:
         """Merge updates; see `Room`. Raises `Denied` if one has an edit that the client may not make."""

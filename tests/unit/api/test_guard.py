@@ -146,7 +146,28 @@ async def test_a_stream_depends_on_the_agents_that_it_wrote_last() -> None:
     for agent in ["other", *["ann"] * limits.STREAM_NEEDS]:
         await call.admit_more(APPEND.needs(request(agent)))
     node.allow("ann")
-    assert (await call.revoked()).metadata["object"] == "other"
+    with pytest.raises(Denied) as refused:
+        await call.until_revoked(asyncio.Event().wait)
+    assert refused.value.metadata["object"] == "other"
+
+
+@pytest.mark.parametrize("is_also_cancelled", [False, True])
+async def test_new_rules_interrupt_a_stream_without_hiding_a_cancel(*, is_also_cancelled: bool) -> None:
+    node = Node()
+    node.allow("ann")
+    await (call := node.append("ann")).admit()
+
+    async def work() -> None:
+        node.allow()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            if is_also_cancelled:
+                serving.cancel()
+
+    serving = asyncio.create_task(call.until_revoked(work))
+    with pytest.raises(asyncio.CancelledError if is_also_cancelled else Denied):
+        await serving
     assert not node.active._listeners
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NoReturn, cast
 
 import grpc
@@ -244,8 +245,8 @@ async def _under_rules(
 class _GuardedStream(_GrpcContext):
     """One stream, and the context that its method gets.
 
-    It checks each message, and ends the stream when its access is revoked or its token expires. The method runs in a
-    task of its own, since a handler whose own task is cancelled sends no status.
+    It checks each message, and ends the stream when its access is revoked or its token expires. The method of a gRPC
+    stream runs in a task of its own, since a handler whose own task is cancelled sends no status.
     """
 
     def __init__(self, guard: Guard, context: Context, name: str, row: Row) -> None:
@@ -256,7 +257,7 @@ class _GuardedStream(_GrpcContext):
         self._status: tuple[grpc.StatusCode, str, Any] | None = None
         self._unanswered = 0
         """Messages less responses. It has a meaning only if each message gets one response."""
-        self._answered = asyncio.Event()
+        self._answered: asyncio.Event | None = None
 
     async def serve(self, method: Callable[[Any, Any], Any], request: Any, *, has_messages: bool) -> None:
         """Run a method, which yields or writes its responses. With `has_messages`, `request` is the client's stream."""
@@ -315,18 +316,16 @@ class _GuardedStream(_GrpcContext):
         await self._context.abort(code, details, trailing_metadata)
 
     async def _run_until_revoked(self, method: Callable[[Any, Any], Any], request: Any) -> None:
-        revoked = asyncio.create_task(self._call.revoked(), name="until revoked")
-        running = asyncio.create_task(self._run(method, request), name=self._name)
-        running.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
+        running = self._call.until_revoked(partial(self._run, method, request))
+        if self.is_shared:
+            return await running
+        task = asyncio.create_task(running, name=self._name)
         try:
-            await asyncio.wait((running, revoked), return_when=asyncio.FIRST_COMPLETED)
-            if running.done():
-                return running.result()
-            raise revoked.result()
+            return await shield(task)
         finally:
-            revoked.cancel()
-            running.cancel()
-            await asyncio.wait((running, revoked))
+            task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
+            if task.cancel():
+                await asyncio.wait((task,))
 
     async def _run(self, method: Callable[[Any, Any], Any], request: Any) -> None:
         RECHECK.set(self._call.recheck)
@@ -341,7 +340,8 @@ class _GuardedStream(_GrpcContext):
                     self._row.hide(request, response, self.principal)
                 await self.write(response)
                 self._unanswered -= 1
-                self._answered.set()
+                if self._answered is not None:
+                    self._answered.set()
 
     async def _checked(self, messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
         """Yield the messages that are allowed."""
@@ -372,7 +372,7 @@ class _GuardedStream(_GrpcContext):
             if error.reason is not Reason.DENIED or self._row.refusal is None:
                 raise
             while self._unanswered:
-                self._answered.clear()
+                self._answered = asyncio.Event()
                 await self._answered.wait()
             await self.write(self._row.refusal(error))
             return True
