@@ -119,6 +119,7 @@ class Client:
         calls = kind(pool, timeout_s=timeout_s, runtime=runtime, token=bearer)
         calls.versions, calls.trackers, calls.store_keys = versions, _trackers(observe), keys
         calls.running_steps, calls.slow_steps, calls.contexts_session = KeyedLocks(), SharedTimer(), Session()
+        calls.long_waits = SharedTimer()
         calls.rate_spacing = RateSpacing()
         calls.guard, calls.has_previews = _guard_of(entries, calls, redact=redact), previews
         calls.before_write = None if calls.guard is None else calls.guard.request

@@ -25,7 +25,7 @@ from tallystick._rpc.call_limits import RUN_WRITES
 from tallystick._rpc.cancellation import Background, cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment
-from tallystick._rpc.retry import LEAST_ATTEMPT_S, Failure, OutageLog, Retry, failure_of, has_timed_out
+from tallystick._rpc.retry import LEAST_ATTEMPT_S, Failure, OutageLog, Retry, failure_of, first_attempt_s, has_timed_out
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, TallystickError, Unavailable
@@ -140,7 +140,7 @@ class Calls:
             check(request)
         if self.before_write is not None:
             self.before_write(request)
-        return await self._unary(method, request, self.retry(timeout_s, key), to_leader=to_leader, writes=True)
+        return await self._unary(method, request, self.limit_s(timeout_s), to_leader=to_leader, writes=True, key=key)
 
     async def queue_write[RequestT, AnswerT: Answer](
         self, method: Method[RequestT, AnswerT], request: RequestT, key: str = ""
@@ -196,7 +196,7 @@ class Calls:
             Unavailable: no node answered.
         """
         to_leader = consistency is Consistency.LINEARIZABLE
-        answer = await self._unary(method, request, self.retry(timeout_s), to_leader=to_leader, writes=False)
+        answer = await self._unary(method, request, self.limit_s(timeout_s), to_leader=to_leader, writes=False)
         self.session.saw_header(answer.header)
         return answer
 
@@ -323,33 +323,38 @@ class Calls:
         self,
         method: Method[RequestT, AnswerT],
         request: RequestT,
-        retry: Retry,
+        limit: Retry | float,
         *,
         to_leader: bool,
         writes: bool,
-        accepts: Callable[[AnswerT], bool] = lambda _: True,
+        key: str = "",
+        accepts: Callable[[AnswerT], bool] | None = None,
     ) -> AnswerT:
+        """Send a request until it is answered. If `limit` is a number of seconds, only a failure creates a `Retry`."""
         if writes:
             check_may_write()
         self.use_loop()
-        endpoints = self.endpoints
+        endpoints, now_s = self.endpoints, self.runtime.clock()
         while True:
             if self.closed:
-                raise retry.final(_closed())
-            now_s = self.runtime.clock()
+                raise limit.final(_closed()) if isinstance(limit, Retry) else _closed()
             endpoint = endpoints.for_leader(now_s) if to_leader else endpoints.for_any(now_s)
+            timeout_s = limit.attempt_s(now_s) if isinstance(limit, Retry) else first_attempt_s(limit)
             try:
-                answer = await self.once(endpoint, method, request, timeout_s=retry.attempt_s(now_s), writes=writes)
+                answer = await self.once(endpoint, method, request, timeout_s=timeout_s, writes=writes)
             except AttemptError as attempt:
                 failure = attempt.failure
             else:
-                if accepts(answer):
+                if accepts is None or accepts(answer):
                     self.answered(endpoint, answer.header)
                     return answer
                 hint = {"leader_endpoint": answer.header.leader_endpoint}
                 failure = Failure(NoLeader("no leader answered", metadata=hint))
             self.failed(endpoint, failure)
-            await asyncio.sleep(retry.after(failure, self.runtime.clock()))
+            if not isinstance(limit, Retry):
+                limit = Retry(now_s + limit, self.runtime.rng, key)
+            await asyncio.sleep(limit.after(failure, self.runtime.clock()))
+            now_s = self.runtime.clock()
 
     async def once[RequestT, AnswerT: Answer](
         self,

@@ -90,6 +90,11 @@ def has_timed_out(error: TallystickError) -> bool:
     return error.metadata.get("grpc_status") == "DEADLINE_EXCEEDED"
 
 
+def first_attempt_s(left_s: float) -> float:
+    """Return the maximum duration of the first attempt at a call that has this much time."""
+    return min(FIRST_ATTEMPT_S, ATTEMPT_S, left_s)
+
+
 def wait_s(attempt: int, rng: Random) -> float:
     """Return a random pause before the next attempt, in seconds; attempts count from 0."""
     return rng.uniform(0.0, min(MAX_S, INITIAL_S * 2 ** min(attempt, _DOUBLINGS)))
@@ -134,8 +139,8 @@ class Retry:
 
     def attempt_s(self, now_s: float) -> float:
         """Return the maximum duration of the next attempt."""
-        longest_s = ATTEMPT_S if self._attempt else min(FIRST_ATTEMPT_S, ATTEMPT_S)
-        return min(longest_s, self.deadline_s - now_s)
+        left_s = self.deadline_s - now_s
+        return min(ATTEMPT_S, left_s) if self._attempt else first_attempt_s(left_s)
 
     def after(self, failure: Failure, now_s: float) -> float:
         """Return the pause before the next attempt.

@@ -1,7 +1,7 @@
 """Watch committed events, each once and in order.
 
 A watch resumes at another node when its node fails, or is cut off from a leader that others have. Only a refusal or the
-optional timeout ends it. Other streams from a node use `read_watch` and `stream_errors` in the same way.
+optional timeout ends it. Other streams from a node use `NodeStream` or `StreamErrors` in the same way.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, nullcontext
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Self
 
 import grpc
 
@@ -54,16 +54,11 @@ async def watch_with_progress(
         endpoint = calls.endpoints.for_any(calls.runtime.clock())
         request.after.CopyFrom(convert.revision_message(cursor.after))
         try:
-            stream = read_watch(
-                calls,
-                endpoint,
-                lambda node: node.state.Watch,
-                request,
-                state_pb2.WatchResponse,
-                metadata=convert.READS,
-            )
-            async with aclosing(stream) as responses:
-                async for response in responses:
+            await calls.ready(endpoint, ATTEMPT_S)
+            call = endpoint.state.Watch(request, metadata=convert.READS)
+            with NodeStream(calls, endpoint, call) as stream:
+                while True:
+                    response = await stream.read(state_pb2.WatchResponse)
                     retry = None
                     endpoint.succeeded()
                     for event in map(convert.event, response.events):
@@ -88,33 +83,44 @@ async def follow[RequestT, ResponseT: Answer](
 ) -> AsyncGenerator[ResponseT]:
     """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
     retry: Retry | None = None
-
-    async def pause(failure: Failure) -> None:
-        nonlocal retry
-        calls.failed(endpoint, failure)
-        retry = retry or Retry(math.inf, calls.runtime.rng, outages=calls.outages)
-        await asyncio.sleep(retry.after(failure, calls.runtime.clock()))
-
     while True:
-        async with calls.reconnecting if retry else nullcontext():
-            while True:
-                calls.check_open()
-                endpoint = calls.endpoints.for_leader(calls.runtime.clock())  # A follower applies a commit later.
-                try:
-                    if retry:
-                        await calls.ready(endpoint, ATTEMPT_S)
-                    break
-                except AttemptError as attempt:
-                    await pause(attempt.failure)
+        calls.check_open()
+        endpoint = await _reconnect(calls, retry) if retry else _to_follow(calls)
         try:
-            async with aclosing(read_watch(calls, endpoint, method, request, response_type)) as responses:
-                async for response in responses:
+            await calls.ready(endpoint, ATTEMPT_S)
+            with NodeStream(calls, endpoint, method(endpoint)(request, metadata=())) as stream:
+                while True:
+                    response = await stream.read(response_type)
                     retry = None
                     endpoint.succeeded()
                     calls.session.saw_header(response.header)
                     yield response
         except AttemptError as attempt:
-            await pause(attempt.failure)
+            retry = retry or Retry(math.inf, calls.runtime.rng, outages=calls.outages)
+            await _pause(calls, endpoint, retry, attempt.failure)
+
+
+def _to_follow(calls: Calls) -> Endpoint:
+    return calls.endpoints.for_leader(calls.runtime.clock())  # A follower applies a commit later.
+
+
+async def _reconnect(calls: Calls, retry: Retry) -> Endpoint:
+    """Return an endpoint that can be reached. Only one stream of a client looks for it at a time."""
+    async with calls.reconnecting:
+        while True:
+            calls.check_open()
+            endpoint = _to_follow(calls)
+            try:
+                await calls.ready(endpoint, ATTEMPT_S)
+            except AttemptError as attempt:
+                await _pause(calls, endpoint, retry, attempt.failure)
+            else:
+                return endpoint
+
+
+async def _pause(calls: Calls, endpoint: Endpoint, retry: Retry, failure: Failure) -> None:
+    calls.failed(endpoint, failure)
+    await asyncio.sleep(retry.after(failure, calls.runtime.clock()))
 
 
 async def current_revision(calls: Calls, namespace: str) -> Revision:
@@ -128,31 +134,41 @@ async def current_revision(calls: Calls, namespace: str) -> Revision:
     return convert.revision(answer.header.revision)
 
 
-async def read_watch[RequestT, ResponseT: Answer](
-    calls: Calls,
-    endpoint: Endpoint,
-    method: Callable[[Endpoint], UnaryStreamMultiCallable[RequestT, ResponseT]],
-    request: RequestT,
-    response_type: type[ResponseT],
-    *,
-    metadata: Sequence[tuple[str, str]] = (),
-) -> AsyncGenerator[ResponseT]:
-    """Yield the messages of one node.
+class StreamErrors:
+    """Raises failures of a stream that is read within the block as `AttemptError`, and cancels it at the end."""
 
-    Raises:
-        AttemptError: always, since a stream ends only by failing.
-    """
-    await calls.ready(endpoint, ATTEMPT_S)
-    call = method(endpoint)(request, metadata=metadata)
-    with stream_errors(calls, endpoint, call):
-        while True:
-            response = await call.read()
-            if not isinstance(response, response_type):
-                raise AttemptError(Failure(Unavailable(f"{endpoint.address} ended the watch")))
-            yield response
-            if _is_cut_off(response) and (other := await _replacement(calls, endpoint)) is not None:
-                calls.endpoints.move_to(other)
-                raise AttemptError(Failure(Unavailable(f"{endpoint.address} has no contact with the leader")))
+    def __init__(self, calls: Calls, endpoint: Endpoint, call: Any) -> None:
+        self._calls, self._endpoint, self._call = calls, endpoint, call
+        self._cancellations = cancellations()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self._call.cancel()
+        if isinstance(error, grpc.aio.AioRpcError):
+            raise_if_cancelled(self._cancellations)
+            raise AttemptError(failure_of(error, writes=False, endpoint=self._endpoint.address)) from error
+        if isinstance(error, asyncio.CancelledError):
+            self._calls.raise_if_closed(writes=False)
+
+
+class NodeStream(StreamErrors):
+    """The messages of one node. Such a stream ends only by failing."""
+
+    _is_cut_off = False
+
+    async def read[ResponseT: Answer](self, response_type: type[ResponseT]) -> ResponseT:
+        """Return the next message. Raises `AttemptError` at the end, or if another node has a leader and this not."""
+        calls, endpoint = self._calls, self._endpoint
+        if self._is_cut_off and (other := await _replacement(calls, endpoint)) is not None:
+            calls.endpoints.move_to(other)
+            raise AttemptError(Failure(Unavailable(f"{endpoint.address} has no contact with the leader")))
+        response = await self._call.read()
+        if not isinstance(response, response_type):
+            raise AttemptError(Failure(Unavailable(f"{endpoint.address} ended the watch")))
+        self._is_cut_off = _is_cut_off(response)
+        return response
 
 
 async def _replacement(calls: Calls, endpoint: Endpoint) -> Endpoint | None:
@@ -184,22 +200,6 @@ async def find_node_with_leader(calls: Calls, current: Endpoint) -> Endpoint | N
 
     others = [endpoint for endpoint in calls.endpoints.all() if endpoint is not current]
     return next(itertools.compress(others, await asyncio.gather(*map(has_leader, others))), None)
-
-
-@contextmanager
-def stream_errors(calls: Calls, endpoint: Endpoint, call: grpc.aio.Call) -> Iterator[None]:
-    """Raise failures of a stream that is read within the block as `AttemptError`, and cancel the stream at its end."""
-    before = cancellations()
-    try:
-        yield
-    except grpc.aio.AioRpcError as rpc:
-        raise_if_cancelled(before)
-        raise AttemptError(failure_of(rpc, writes=False, endpoint=endpoint.address)) from rpc
-    except asyncio.CancelledError:
-        calls.raise_if_closed(writes=False)
-        raise
-    finally:
-        call.cancel()
 
 
 class Cursor:

@@ -51,6 +51,7 @@ class ClientCalls(Calls):
     running_steps: KeyedLocks
     """Held while a step runs, so that a second call of it waits."""
     slow_steps: SharedTimer
+    long_waits: SharedTimer
     """Stores the deferred begins of the steps that take long."""
     rate_spacing: RateSpacing
     contexts_session: Session
@@ -87,6 +88,7 @@ class ClientCalls(Calls):
     def _leave_loop(self) -> None:
         super()._leave_loop()
         self.running_steps, self.slow_steps, self.rate_spacing = KeyedLocks(), SharedTimer(), RateSpacing()
+        self.long_waits = SharedTimer()
 
 
 def calls_of(client: Client) -> ClientCalls:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from dataclasses import replace
 
 from tallystick._model import causality as convert
@@ -13,8 +12,8 @@ from tallystick._model.causality import ChangeKind, Changes, Comparison, LogPoin
 from tallystick._model.log import Consistency
 from tallystick._model.names import QUESTIONS
 from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.retry import Retry
-from tallystick._rpc.watch import read_watch
+from tallystick._rpc.retry import ATTEMPT_S, Retry
+from tallystick._rpc.watch import NodeStream
 from tallystick.causality.read_tracker import CONTEXTS_CARRIED, LOGS_CARRIED
 from tallystick.errors import Denied, Invalid, Reason
 from tallystick.v1 import causality_pb2
@@ -87,11 +86,10 @@ async def watch_changed(
             options=calls.session.read_options(Consistency.SESSION),
         )
         try:
-            stream = read_watch(
-                calls, endpoint, lambda node: node.causality.WatchChanged, request, causality_pb2.ChangedResponse
-            )
-            async with aclosing(stream) as responses:
-                async for response in responses:
+            await calls.ready(endpoint, ATTEMPT_S)
+            with NodeStream(calls, endpoint, endpoint.causality.WatchChanged(request, metadata=())) as stream:
+                while True:
+                    response = await stream.read(causality_pb2.ChangedResponse)
                     retry = None
                     calls.answered(endpoint, response.header)
                     calls.session.saw(response.header.revision)

@@ -20,7 +20,7 @@ from tallystick._os.system import OPEN_OR_CREATE, sync_file, sync_folder
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure
-from tallystick._rpc.watch import stream_errors
+from tallystick._rpc.watch import StreamErrors
 from tallystick.errors import Corrupt, Unavailable
 from tallystick.payloads.manifest import Chunk
 from tallystick.v1 import payload_pb2
@@ -81,7 +81,7 @@ async def _read_from_node(
     await calls.ready(endpoint, ATTEMPT_S)
     call: Call = endpoint.payloads.GetPayload(request)
     held = bytearray()
-    with stream_errors(calls, endpoint, call):
+    with StreamErrors(calls, endpoint, call):
         for chunk in wanted:
             while len(held) < chunk.size_bytes:
                 held += await _part(call, endpoint.address)

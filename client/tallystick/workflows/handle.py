@@ -361,23 +361,33 @@ class RunHandle[ResultT]:
         """Take note that `output` has yielded all events up to a seq. It is also called when the status changes."""
 
     async def _waited(self, timeout_s: float | None) -> JSON:
-        looking: list[asyncio.Task[None] | asyncio.TimerHandle] = []
+        calls = self._store.calls
+        looking: list[asyncio.Task[None]] = []
 
         async def look() -> None:
-            async with self._store.calls.looking_for_workers:
+            async with calls.looking_for_workers:
                 await self._warn_if_unserved()
 
-        loop = asyncio.get_running_loop()
-        looking.append(loop.call_later(2 * UNSERVED_S, lambda: looking.append(loop.create_task(look()))))
+        def start_looking() -> None:
+            looking.append(asyncio.create_task(look()))
+
+        calls.use_loop()
+        (long_waits := calls.long_waits).call_later(2 * UNSERVED_S, start_looking)
         try:
-            async with asyncio.timeout(timeout_s):
-                run = await self._ended()
-        except TimeoutError:
-            run = await self._store.get_with_others(self._agent, self._id)
+            run = await (self._ended() if timeout_s is None else self._ended_within(timeout_s))
         finally:
+            long_waits.cancel(start_looking)
             for each in looking:
                 each.cancel()
         return await self._outcome(run)
+
+    async def _ended_within(self, timeout_s: float) -> workflow_pb2.RunInfo:
+        """Return the run when it has ended, or as it is after the timeout."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._ended()
+        except TimeoutError:
+            return await self._store.get_with_others(self._agent, self._id)
 
     async def _holder_ahead(self, run: workflow_pb2.RunInfo) -> permit_pb2.ListedPermit | None:
         """Return a run that has the permit for which this one waits. A block keeps its permit after a crash."""

@@ -132,16 +132,14 @@ class WorkflowStore:
             lambda node: method(node.workflows), request, consistency=Consistency.LINEARIZABLE, timeout_s=None
         )
 
-    async def follow[RequestT, AnswerT: Answer](
+    def follow[RequestT, AnswerT: Answer](
         self,
         method: Callable[[Stub], UnaryStreamMultiCallable[RequestT, AnswerT]],
         request: RequestT,
         response_type: type[AnswerT],
     ) -> AsyncGenerator[AnswerT]:
         """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
-        async with aclosing(follow(self.calls, lambda node: method(node.workflows), request, response_type)) as news:
-            async for response in news:
-                yield response
+        return follow(self.calls, lambda node: method(node.workflows), request, response_type)
 
     async def get(self, agent: str, run_id: str, *, is_brief: bool = False) -> workflow_pb2.RunResponse:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
