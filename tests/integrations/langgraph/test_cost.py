@@ -95,6 +95,19 @@ def test_a_known_thread_is_not_downloaded_or_deserialized_again(saver, new_saver
     assert values_of(saver, thread()) == {"messages": messages(1)}
 
 
+@pytest.mark.parametrize(("newest", "count"), [(messages(50), 2), (messages(20), 12), (messages(50, first=1), 32)])
+def test_an_older_checkpoint_copies_the_messages_that_the_newest_begins_with(saver, monkeypatch, newest, count):
+    older = put(saver, thread(), {"messages": messages(30)})
+    put(saver, older, {"messages": newest})
+    values_of(saver, thread())["messages"][0].content = "not stored"
+    loaded, load = [], saver.serde.loads_typed
+    monkeypatch.setattr(saver.serde, "loads_typed", lambda data: loaded.append(data) or load(data))
+
+    assert values_of(saver, older) == {"messages": messages(30)}
+    assert len(loaded) == count
+    assert values_of(saver, thread()) == {"messages": newest}
+
+
 def test_a_window_of_messages_sends_only_the_new_one(saver, requests):
     config = put(saver, thread(), {"messages": messages(100)})
     requests.clear()

@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from typing import Annotated, TypedDict
 
 import pytest
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import MessagesState, StateGraph
 
 import tallystick
@@ -76,6 +77,30 @@ def test_retention_and_erasure_find_the_new_threads():
         assert not [each async for each in client.agents(prefix="langgraph/")]
 
     simulate(scenario)
+
+
+@tallystick.workflow
+async def count_messages(agent):
+    return len((await run_graph(agent, deployed.graph, {"messages": [("user", "Hello")]}))["messages"])
+
+
+def test_a_late_turn_deserializes_as_much_as_an_early_one(monkeypatch):
+    counts, load = [], JsonPlusSerializer.loads_typed
+
+    def counted(serde, data):
+        counts[-1] += 1
+        return load(serde, data)
+
+    async def scenario(_cluster, client):
+        deploy(chat("bot"))
+        async with client.worker(count_messages):
+            for number in range(1, 6):
+                counts.append(0)
+                assert await (await client.agent("ann").start(count_messages)).result() == 2 * number
+
+    monkeypatch.setattr(JsonPlusSerializer, "loads_typed", counted)
+    simulate(scenario)
+    assert counts[-1] == counts[1]
 
 
 def test_a_named_thread_has_memory():

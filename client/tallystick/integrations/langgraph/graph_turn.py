@@ -78,7 +78,7 @@ from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_thread import TurnThread
 from tallystick.integrations.langgraph.graph_timeouts import LateModelError
 from tallystick.integrations.langgraph.names import Place
-from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
+from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, default_saver, parts_of
 from tallystick.integrations.langgraph.unfinished_turns import (
     FINISHED,
     TURN,
@@ -188,7 +188,7 @@ async def run_graph(
     for each in (graph, *dict(graph.get_subgraphs(recurse=True)).values()):
         if getattr(each, "interrupt_before_nodes", None) or getattr(each, "interrupt_after_nodes", None):
             raise _breakpoint_error()
-    saver = graph.checkpointer or TallystickSaver(agent.client, allowed_types=allowed_types)
+    saver = graph.checkpointer or default_saver(agent.client, allowed_types)
     if not isinstance(saver, TallystickSaver):
         raise Invalid("compile the graph for run_graph without a checkpointer, or with a TallystickSaver")
     watch_graphs(check_task_call)

@@ -80,8 +80,13 @@ async def get(client: Client, cache: Cache, agent: str, checkpoint_id: str) -> F
         cache.keep(agent, newest)
         if checkpoint_id in ("", newest.id):
             return await _found(client, history, history.state, newest.channels) if newest.id else None
-        entry = await history.find(client, checkpoint_id)
-        return None if entry is None else (await load(client, history, [entry]))[0]
+        if (entry := await history.find(client, checkpoint_id)) is None:
+            return None
+        [found] = await load(client, history, [entry])
+        for name, channel in found.channels.items():
+            if name in newest.channels:
+                channel.value = values.with_loaded_start(channel.value, newest.channels[name].value)
+        return found
 
     return await retry_if_changed(agent, attempt)
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -62,6 +63,7 @@ type OnError = Callable[[str, BaseException, list[tuple[str, Any]]], None]
 """Gets the id and the error of a failed task, and the unstored writes that send that error to an `error_handler`."""
 
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
+_CACHES: Final[WeakKeyDictionary[Client, Cache]] = WeakKeyDictionary()
 
 
 class SaverParts(NamedTuple):
@@ -746,6 +748,14 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             return await interrupts.wait(client, self._cache, self.serde, place, timeout_s)
 
         return work
+
+
+def default_saver(client: Client, allowed_types: Iterable[type | tuple[str, str]]) -> TallystickSaver:
+    """Return the saver for one turn of a graph without a checkpointer. The turns of a client share their cache."""
+    saver = TallystickSaver(client, allowed_types=allowed_types)
+    if parts_of(saver).connection.guard is None:  # If secrets are redacted, the next turn has to get what is stored.
+        saver._cache = _CACHES.setdefault(client, saver._cache)  # noqa: SLF001 - no part of the public class
+    return saver
 
 
 def parts_of(saver: TallystickSaver) -> SaverParts:

@@ -148,6 +148,15 @@ def after_loading(serde: SerializerProtocol, value: Value, elements: Any) -> Val
     return Value(is_list=True, blobs=value.blobs)
 
 
+def with_loaded_start(value: Value, later: Value) -> Value:
+    """Return a value that is about to be loaded, with the messages at its start that a later one has loaded already."""
+    count = min(len(value.blobs), later.loaded)
+    if not (count and value.is_list and later.fingerprint and value.blobs[:count] == later.blobs[:count]):
+        return value
+    packed = _pack(_unpack(later.fingerprint[: later.loaded_bytes], later.loaded)[: _WIDTH * count])
+    return replace(value, fingerprint=packed, loaded=count, loaded_bytes=len(packed))
+
+
 def _copies(value: Value) -> list[BaseMessage]:
     """Return copies of the messages that were loaded before, without validating their fields again."""
     if not value.loaded or value.fingerprint is None:
