@@ -31,7 +31,8 @@ _ONE_BYTE: Final = bytes(n for n in range(0x20, 0x7F) if n not in b'"\\')
 """Bytes that take one byte in JSON text; all others take two."""
 
 
-def _as_text(data: bytes) -> str:
+def marked_text(data: bytes) -> str:
+    """Return the string that is stored for bytes. It has the mark's first character exactly once."""
     if 3 * len(data.translate(None, _ONE_BYTE)) <= len(data):
         return _BYTES + codecs.charmap_decode(data, "strict", _CHARACTERS)[0]
     return _BASE64 + binascii.b2a_base64(data, newline=False).decode()
@@ -44,7 +45,7 @@ def to_stored(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [to_stored(item) for item in value]
     if isinstance(value, bytes):
-        return _as_text(value)
+        return marked_text(value)
     if isinstance(value, str) and value.startswith((_BYTES, _BASE64, _TEXT)):
         return _TEXT + value
     return value

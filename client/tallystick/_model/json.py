@@ -17,7 +17,7 @@ from uuid import UUID
 
 import orjson
 
-from tallystick._model.binary import START_UTF8, from_stored, to_stored
+from tallystick._model.binary import START_UTF8, from_stored, marked_text, to_stored
 from tallystick._model.secret import Secret
 from tallystick.errors import Corrupt, Invalid, Reason
 
@@ -126,8 +126,6 @@ MAX_DEPTH: Final = 200
 """Maximum nesting of a value; the nodes allow less. It also ends the check of a value that contains itself."""
 
 _OPTIONS: Final = orjson.OPT_PASSTHROUGH_SUBCLASS | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
-_HAS_BYTES: Final = START_UTF8.decode()
-"""Stands for bytes in the first pass of `dumps`, which finds whether a value needs the slower second one."""
 _COPIED_BYTES: Final = 1024 * 1024
 """A text of this size is copied. orjson's own keeps about 16 times its size reserved, and orjson crashes the process if
 a limit on the address space leaves too little for the next one."""
@@ -166,10 +164,21 @@ def _encode(value: JSONLike) -> bytes:
 
 def dumps(value: object, options: int = 0) -> bytes:
     """Do the same as `orjson.dumps`, for a value that may hold bytes."""
-    text = orjson.dumps(value, default=_encode_extra_types, option=options)
-    if not text.isascii() and START_UTF8 in text:
+    marks = 0
+
+    def encode_extra_type(other: object) -> object:
+        nonlocal marks
+        if type(other) is bytes:
+            marks += 1
+            return marked_text(other)
+        if isinstance(other, PayloadRef | Secret):
+            return other.to_json()
+        raise TypeError(f"a value of type {type(other).__qualname__}")
+
+    text = orjson.dumps(value, default=encode_extra_type, option=options)
+    if not text.isascii() and text.count(START_UTF8) > marks:  # A string of the value may look like stored bytes.
         del text
-        text = orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
+        text = orjson.dumps(to_stored(value), default=encode_extra_type, option=options)
     return text if len(text) < _COPIED_BYTES else bytes(memoryview(text))
 
 
@@ -282,14 +291,6 @@ def _check(value: JSONLike, depth: int) -> None:
                 _check(item, depth + 1)
     elif kind not in (PayloadRef, Secret):
         raise Invalid(f"not JSON: a value of type {kind.__qualname__}", reason=Reason.INVALID_JSON)
-
-
-def _encode_extra_types(value: object) -> object:
-    if isinstance(value, PayloadRef | Secret):
-        return value.to_json()
-    if type(value) is bytes:
-        return _HAS_BYTES
-    raise TypeError(f"a value of type {type(value).__qualname__}")
 
 
 def to_time(time_unix_ms: int) -> datetime:
