@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from codecs import BOM_UTF8
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -31,13 +32,13 @@ def labels_of_start(body: bytes) -> dict[str, str]:
     return {}
 
 
-def check_large_body(need: Need, body: bytes, key: str | None) -> None:
-    """Raise `Invalid` if a request, with this idempotency key, is sure to be refused."""
+def check_large_body(need: Need, body: bytes, labels: Mapping[str, str | None]) -> None:
+    """Raise `Invalid` if a request is sure to be refused. `labels` are the `workflow` and `id` of a start."""
     if not _AGENT.fullmatch(need.agent):
         text = f"the name of an agent has 1 to {NAME_CHARS} of A-Z a-z 0-9 . _ : / @ -, and a letter or digit first"
         raise Invalid(text, reason=Reason.INVALID_NAME, metadata={"field": "agent"})
     if need.action == "start":  # Its arguments may have any size.
-        for field, label in {"id": key, **labels_of_start(body)}.items():
+        for field, label in labels.items():
             _check_size(field, len((label or "").encode()), limits.LABEL_BYTES)
             if label is not None and not (label and label.isprintable()):
                 text = f"{field} must be printable text, and not empty"

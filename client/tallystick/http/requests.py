@@ -122,9 +122,11 @@ class StrictRoute(APIRoute):
             if request.method == "POST":
                 request = _JsonRequest(request.scope, request.receive)
             if action is not None:
-                await admit_early(request, need := await _need_of(request, action))
+                labels = labels_of_start(await request.body()) if action == "start" else {}
+                await admit_early(request, need := await _need_of(request, action, labels.get("workflow", "")))
                 if len(body := await request.body()) > limits.SMALL_BODY_BYTES:
-                    check_large_body(need, body, _without_quotes(request.headers.get("idempotency-key")))
+                    key = _without_quotes(request.headers.get("idempotency-key"))
+                    check_large_body(need, body, {"id": key, **labels})
                 await request.json()  # FastAPI would replace the error of a body that is no JSON.
             return await handle(request)
 
@@ -164,7 +166,7 @@ class _JsonRequest(Request):
         return self._parsed[0]
 
 
-async def _need_of(request: Request, action: Action) -> Need:
+async def _need_of(request: Request, action: Action, workflow: str) -> Need:
     """Return the need of a request with a body. Anybody can send one, so this does as little with it as possible."""
     agent = unquote(request.path_params["agent"])
     if action == "write":
@@ -172,7 +174,6 @@ async def _need_of(request: Request, action: Action) -> Need:
     if action != "start":
         return Need(action, agent, question_id=unquote(request.path_params.get("question", "")))
     body = (await request.body()).removeprefix(BOM_UTF8)
-    workflow = labels_of_start(body).get("workflow", "")
     return Need(action, agent, workflow=workflow, body=body.decode(errors="replace"))
 
 

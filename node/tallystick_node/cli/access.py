@@ -20,7 +20,7 @@ import orjson
 
 from tallystick import Client, Conflict, Denied, Invalid, Reason, Revision
 from tallystick._folder.files import folder_from
-from tallystick._model.json import clock, to_time
+from tallystick._model.json import clock, encode, to_time
 from tallystick._util.printable import one_line, printable
 from tallystick.access import Caller
 from tallystick_node.access import limits
@@ -35,7 +35,6 @@ from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.json_input import parse_typed
 from tallystick_node.cli.output import write_json
 from tallystick_node.config.text_files import decode_text
-from tallystick_node.core.json_values import canonical_json
 
 _FILE_BYTES: Final = 16 * limits.DOCUMENT_BYTES
 """Space for indentation and UTF-16."""
@@ -232,7 +231,7 @@ def _parse_file(data: bytes) -> _RulesFile:
     if not isinstance(revision, str | None):
         raise Invalid('`revision` must be in quotes, such as "1.20"')
     left_out = frozenset({"tokens", "blocked"} - document.keys())
-    rules = parse_rules(canonical_json(document))
+    rules = parse_rules(encode(document))
     return _RulesFile(rules, None if revision is None else Revision.parse(revision), left_out)
 
 

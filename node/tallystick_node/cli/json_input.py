@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from typing import IO, Final
+from typing import IO, Final, cast
 
 import click
 import orjson
 
 from tallystick import JSON
-from tallystick._model.binary import from_stored
 from tallystick._util.printable import size
 from tallystick.errors import Invalid
 from tallystick.json_text import from_text
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.text_files import decode_text
-from tallystick_node.core.json_values import JsonValue, parse_json
+from tallystick_node.core.json_values import JsonValue, check_depth, parse_json
 
 FILE_BYTES: Final = 128 * 1024 * 1024
 """Largest file of JSON that a command reads: enough for the largest state, indented or in UTF-16."""
@@ -36,21 +35,21 @@ def read_json(data: bytes, name: str) -> JSON:
         CliError: it is not JSON, has a key twice, or has an integer beyond 64 bits.
     """
     try:
-        value: JSON = from_stored(parse_typed(decode_text(data), name))
+        return parse_typed(decode_text(data), name)
     except ValueError as error:
         raise CliError(f"{name}: {error}", ExitCode.USAGE) from error
     except Invalid as error:
         raise CliError(error.message, ExitCode.USAGE) from error
-    return value
 
 
-def parse_typed(text: str, name: str) -> JsonValue:
+def parse_typed(text: str, name: str) -> JSON:
     """Parse JSON that a person has written. Raises `Invalid`, also for a key that would silently replace another."""
-    value = parse_json(text.encode(), name)
     try:
-        from_text(text)
+        value = from_text(text)
     except Invalid as error:
+        parse_json(text.encode(), name)  # Its errors say more, such as which integer is too long.
         raise Invalid(f"{name}: {error.message}", reason=error.reason) from error
+    check_depth(cast("JsonValue", value), name)
     return value
 
 
@@ -74,7 +73,7 @@ def read_value(text: str) -> tuple[JSON, bool]:
             click.echo(f"warning: a value begins like JSON but isn't valid, so it is used as text. {advice}", err=True)
         return text, False
     try:
-        return from_stored(parse_typed(text, "VALUE")), True
+        return parse_typed(text, "VALUE"), True
     except Invalid as error:
         advice = "Text is stored as it is: write it in double quotes inside of single ones, such as '\"123\"'."
         raise CliError(error.message, ExitCode.USAGE, advice) from error

@@ -38,15 +38,21 @@ def parse_json(text: bytes, field: str = "value", *, depth_limit: int = limits.J
         value: JsonValue = orjson.loads(text)
     except orjson.JSONDecodeError as error:
         raise _invalid(field, f"not JSON: {error}") from error
-    if type(value) in _CONTAINERS and json_depth(value, depth_limit) > depth_limit:
+    if type(value) in _CONTAINERS:
+        check_depth(value, field, depth_limit)
+    if type(value) in _MAY_HOLD_NUMBERS and _MANY_DIGITS.search(text):
+        _check_integers(text, field)
+    return value
+
+
+def check_depth(value: JsonValue, field: str, depth_limit: int = limits.JSON_DEPTH) -> None:
+    """Raise `Invalid` with `TOO_DEEP` if a value is nested deeper than the limit."""
+    if json_depth(value, depth_limit) > depth_limit:
         raise Invalid(
             f"{field}: nested deeper than {depth_limit} levels",
             reason=Reason.TOO_DEEP,
             metadata={"field": field, "limit": str(depth_limit)},
         )
-    if type(value) in _MAY_HOLD_NUMBERS and _MANY_DIGITS.search(text):
-        _check_integers(text, field)
-    return value
 
 
 def load_json(text: bytes) -> JsonValue:
