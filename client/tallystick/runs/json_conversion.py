@@ -267,6 +267,8 @@ class Types:
             is_sent: it comes from other code, so even an annotation such as `int` is checked.
         """
         wanted = self._annotation(name)
+        if type(value) is wanted and wanted in SCALARS:
+            return value
         plain, shape = (value.value, value.shape) if isinstance(value, Shaped) else (value, {})
         if "unstored" in shape and wanted not in (None, type(None)):
             text = f"{self._shown}: its result cannot be stored: {shape['unstored']}"

@@ -451,13 +451,17 @@ def _is_agent(value: object) -> bool:
 
 def is_async(function: Callable[..., object]) -> bool:
     """Return whether a call of this object returns a coroutine."""
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
+    return any(map(inspect.iscoroutinefunction, _called(function)))
 
 
 def is_generator(function: Callable[..., object]) -> bool:
     """Return whether a call of this object returns a generator, so that its body would run later."""
-    candidates = (function, getattr(function, "__call__", None))  # noqa: B004
-    return any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in candidates)
+    return any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in _called(function))
+
+
+def _called(function: Callable[..., object]) -> tuple[object, ...]:
+    """Return the objects that may have the code which a call of this one runs."""
+    return (function,) if inspect.isfunction(function) else (function, getattr(function, "__call__", None))  # noqa: B004
 
 
 def check_not_generator(function: Callable[..., object]) -> None:

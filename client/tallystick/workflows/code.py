@@ -95,7 +95,7 @@ class Code:
 
     def cancelled_tasks(self) -> set[asyncio.Task[object]]:
         """Return the unfinished tasks that were cancelled within a race, or since the run's cancel."""
-        tasks = {task for task in self._run.tasks_in_races if cancels_of(task)}
+        tasks = {task for task in vars(self._run).get("tasks_in_races", ()) if cancels_of(task)}
         if (earlier := self._earlier_cancels) is not None:
             tasks.update(task for task in self._run.tasks if cancels_of(task) > earlier.get(task, 0))
         return {task for task in tasks if not task.done()}

@@ -550,8 +550,7 @@ class Execution:
 
     async def _settle(self) -> None:
         """Let the output and the ends of cancelled steps be stored, which needs the lease."""
-        if "output" in vars(self):
-            await self.output.flush()
+        await self.output.flush()
         await self._calls.background.settle(self.agent[1])
 
     async def _store_end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 import orjson
 
+from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Denied, Invalid, QuotaExceeded, Reason, Refused, StaleOwner, TallystickError
 from tallystick.runs.large_results import find_payloads
@@ -67,10 +68,13 @@ class Output:
         self._inside_bytes = 0
         self._outside_bytes = 0
         self._batches = 0
-        self._stored = asyncio.Event()
         self._written = 0
         self._unstored = 0
         self._is_lost = False
+
+    @lazy
+    def _stored(self) -> asyncio.Event:
+        return asyncio.Event()
 
     def add(self, event: workflow_pb2.OutputEvent, begin: DeferredBegin | None = None) -> None:
         """Add an event whose value has passed `check_value`. Any thread may call this.
