@@ -42,6 +42,8 @@ class Since(enum.IntEnum):
     """One command begins and ends a step."""
     WORKER_LEASES = 9
     """One command renews all runs of a worker."""
+    PUSHED_WORK = 9
+    """A node can claim runs for a worker, and return those that the worker doesn't collect."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

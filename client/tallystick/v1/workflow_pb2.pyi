@@ -1492,10 +1492,13 @@ class WatchWorkResponse(_message.Message):
     IS_PAUSED_FIELD_NUMBER: _builtins.int
     ASKED_TO_PAUSE_FIELD_NUMBER: _builtins.int
     TELLS_PAUSES_FIELD_NUMBER: _builtins.int
+    HAS_PUSHED_FIELD_NUMBER: _builtins.int
     has_work: _builtins.bool
     is_paused: _builtins.bool
     tells_pauses: _builtins.bool
     """nodes of 0.4.0 don't"""
+    has_pushed: _builtins.bool
+    """the node has made the worker's `next_claim`; send it to get the runs"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1504,7 +1507,7 @@ class WatchWorkResponse(_message.Message):
 
     @_builtins.property
     def holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """all workers that execute runs of the namespace"""
+        """the other workers that execute runs of the namespace"""
 
     @_builtins.property
     def asked_to_pause(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1520,10 +1523,11 @@ class WatchWorkResponse(_message.Message):
         is_paused: _builtins.bool = ...,
         asked_to_pause: _abc.Iterable[_builtins.int] | None = ...,
         tells_pauses: _builtins.bool = ...,
+        has_pushed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_to_pause", b"asked_to_pause", "cancelled", b"cancelled", "has_work", b"has_work", "header", b"header", "holders", b"holders", "is_paused", b"is_paused", "tells_pauses", b"tells_pauses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_to_pause", b"asked_to_pause", "cancelled", b"cancelled", "has_pushed", b"has_pushed", "has_work", b"has_work", "header", b"header", "holders", b"holders", "is_paused", b"is_paused", "tells_pauses", b"tells_pauses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1540,6 +1544,7 @@ class ClaimRunsRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     IS_REPEATED_FIELD_NUMBER: _builtins.int
+    NEXT_CLAIM_FIELD_NUMBER: _builtins.int
     BUDGETS_FIELD_NUMBER: _builtins.int
     claim: _builtins.str
     """identifies a retry"""
@@ -1548,6 +1553,8 @@ class ClaimRunsRequest(_message.Message):
     actor: _builtins.str
     is_repeated: _builtins.bool
     """An earlier attempt with this `claim` got no answer. If that one arrives after this one, it claims nothing."""
+    next_claim: _builtins.str
+    """The `claim` of the worker's next request. If places stay free, the node may make that claim together with a start."""
     @_builtins.property
     def work(self) -> Global___Work: ...
     @_builtins.property
@@ -1568,11 +1575,12 @@ class ClaimRunsRequest(_message.Message):
         limit: _builtins.int = ...,
         actor: _builtins.str = ...,
         is_repeated: _builtins.bool = ...,
+        next_claim: _builtins.str = ...,
         budgets: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "budgets", b"budgets", "claim", b"claim", "is_repeated", b"is_repeated", "limit", b"limit", "max_recoveries", b"max_recoveries", "ttl_ms", b"ttl_ms", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "budgets", b"budgets", "claim", b"claim", "is_repeated", b"is_repeated", "limit", b"limit", "max_recoveries", b"max_recoveries", "next_claim", b"next_claim", "ttl_ms", b"ttl_ms", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1585,8 +1593,11 @@ class ClaimRunsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     RUNS_FIELD_NUMBER: _builtins.int
     RENEWS_TOGETHER_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
     renews_together: _builtins.bool
     """all nodes accept `runs` in RenewLeaseRequest"""
+    age_ms: _builtins.int
+    """the leases of pushed runs have begun up to this long before the answer"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1597,10 +1608,11 @@ class ClaimRunsResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         runs: _abc.Iterable[Global___RunInfo] | None = ...,
         renews_together: _builtins.bool = ...,
+        age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "renews_together", b"renews_together", "runs", b"runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "header", b"header", "renews_together", b"renews_together", "runs", b"runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,9 +10,11 @@ from tallystick.workflows.suspension import Suspension
 
 
 def share_places(runs: Sequence[Suspension], concurrency: int, *, has_work: bool) -> int:
-    """Park runs if places are needed, let parked ones continue first, and return how many places are left."""
-    free = concurrency - sum(each.needs_worker for each in runs)
+    """Park runs if places are needed, let parked ones continue first, and return how many places work can get."""
     returning = [each for each in runs if each.wants_place]
+    if not (has_work or returning or len(runs) > concurrency):
+        return 0
+    free = concurrency - sum([each.needs_worker for each in runs])
     if free < len(returning) + has_work:
         room = PARKED_RUNS + len(returning) - sum(each.parked is not None for each in runs)
         for each in runs:

@@ -112,6 +112,8 @@ class Worker:
         self._in_contact_s = -math.inf
         self._has_work = self._is_work_announced = False
         self._unanswered: workflow_pb2.ClaimRunsRequest | None = None
+        self._next_claim = self._new_claim()
+        self._has_announced = self._should_announce = False
         self._last_run = ""
         self._outdated_until_s = -math.inf
         self._news = asyncio.Event()
@@ -206,6 +208,8 @@ class Worker:
                 tasks.start("release the runs of dead workers", self._release_dead, restarts=True)
                 try:
                     await self._stop_on_error(self._claim_until_stopped(writer))
+                    if self._has_announced and self._executions:  # Otherwise the end of the watch does that.
+                        tasks.start("withdraw free places", self._withdraw, restarts=True)
                     await self._hand_back()
                 finally:
                     for task in self._executions:
@@ -249,7 +253,7 @@ class Worker:
                     )
                 was_paused = new.is_paused
                 self._in_contact_s = self._calls.runtime.clock() - new.header.age_ms / 1000
-                self._has_work = self._is_work_announced = new.has_work
+                self._has_work, self._is_work_announced = new.has_work or new.has_pushed, new.has_work
                 self._cancelled, self._asked_to_pause = frozenset(new.cancelled), frozenset(new.asked_to_pause)
                 self._other_holders = [each for each in new.holders if each != self.holder]
                 self._news.set()
@@ -272,7 +276,9 @@ class Worker:
             self._news.clear()
             runs = [each.suspension for each in self._executions.values()]
             free = share_places(runs, self._concurrency, has_work=self._has_work)
-            if self._unanswered is not None or (self._has_work and free > 0):
+            if self._should_announce and not self._has_work:
+                free = self._concurrency - len(runs)
+            if self._unanswered is not None or ((self._has_work or self._should_announce) and free > 0):
                 try:
                     await self._claim(min(free, CLAIMED_AT_ONCE), writer)
                     failures = 0
@@ -301,16 +307,30 @@ class Worker:
 
         answer = await self._store.write(attempt, request)
         self._unanswered, self._lease.is_one_command = None, answer.renews_together
-        self._has_work |= is_repeated or len(answer.runs) == limit
+        is_full, takes_pushes = len(answer.runs) == request.limit, bool(request.next_claim)
+        self._has_announced, self._should_announce = takes_pushes and not is_full, takes_pushes and is_full
+        self._has_work |= is_repeated or (self._is_work_announced if answer.age_ms else is_full)
         for run in answer.runs:
-            self._begin(run, sent_s, writer)
+            self._begin(run, sent_s - answer.age_ms / 1000, writer)
+
+    async def _withdraw(self) -> None:
+        """Keep the node from pushing a run to a worker that stops. That would only delay the run."""
+        with suppress(TallystickError):
+            await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(0))
+
+    def _new_claim(self) -> str:
+        return JOURNAL_CLAIM + self._calls.runtime.new_key()
 
     def _claim_request(self, limit: int) -> workflow_pb2.ClaimRunsRequest:
+        claim, self._next_claim = self._next_claim, self._new_claim()
+        # A worker whose code is outdated leaves new runs to the others, if they are there.
+        takes_pushes = not self._work.run and self._calls.runtime.clock() >= self._outdated_until_s
         return workflow_pb2.ClaimRunsRequest(
             work=self._work,
             max_recoveries=[each.max_recoveries for each in self._workflows.values()],
             budgets=self._budgets,
-            claim=JOURNAL_CLAIM + self._calls.runtime.new_key(),
+            claim=claim,
+            next_claim=self._next_claim if takes_pushes else "",
             ttl_ms=round(self._ttl_s * 1000),
             limit=limit,
             actor=self._store.actor,

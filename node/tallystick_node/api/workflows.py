@@ -29,9 +29,10 @@ from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
 from tallystick_node.peers.workers import LiveWorkers
 from tallystick_node.services.cron import next_time_unix_ms
+from tallystick_node.services.pushed_work import PushedWork, Seat
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.services.value_changes import ValueChanges
-from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChanges
+from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChanges, own_subject, subjects_of
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.run_listings import RunFilter
@@ -76,6 +77,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         self._rows = reads.workflows
         self._changes = changes
         self._values = values
+        self._pushes = PushedWork(log)
         changes.is_cut_off = lambda: headers.make().age_ms >= CUT_OFF_S * 1000
         self._callers = Counter[int]()
         """The open streams of callers of `Agent.run`, by the numbers of their runs."""
@@ -132,7 +134,13 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             failed_epoch=request.failed_epoch if is_checked else 0,
             options=request.options if is_checked else 0,
         )
+        is_plain = not (command.at_unix_ms or command.timeout_ms or command.reserves)
+        if is_plain and self._pushes.has_places(command.target.namespace) and self._can_begin(command.target):
+            self._pushes.offer(command)  # If the start is not proposed after all, that claim only finds nothing.
         return calls.Write(command, RunsResult, self._respond_to_start)
+
+    def _can_begin(self, target: Target) -> bool:
+        return not (self._rows.is_paused or self._read(partial(self._is_held, target)))
 
     def _respond_to_start(self, done: RunsResult, header: common_pb2.ResponseHeader) -> pb.RunResponse:
         response = self._respond(done, header)
@@ -294,55 +302,70 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         worker = pb.WorkerInfo(
             work=request.work, concurrency=request.concurrency, connected_unix_ms=self._log.unix_ms()
         )
-        caller = Counter([request.work.run])
+        work, caller = _work(request.work, self._log.version), Counter([request.work.run])
+        seat = Seat(work.namespace, partial(self._changes.wake, own_subject(work, request.work.holder)))
         self._callers.update(caller)
         try:
-            with self._workers.connected(worker):
-                async with aclosing(self._watch_work(request)) as news:
+            with self._workers.connected(worker), self._pushes.seated(request.work.SerializeToString(), seat):
+                async with aclosing(self._watch_work(request, seat)) as news:
                     async for each in news:
                         yield each
         finally:
             self._callers -= caller
 
-    async def _watch_work(self, request: pb.WatchWorkRequest) -> AsyncGenerator[pb.WatchWorkResponse]:
-        holder = request.work.holder
+    async def _watch_work(self, request: pb.WatchWorkRequest, seat: Seat) -> AsyncGenerator[pb.WatchWorkResponse]:
+        holder, version = request.work.holder, self._log.version
+        work = _work(request.work, version)
+        subjects, news = subjects_of(work, holder), pb.WatchWorkResponse()
         sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
         clock, sent_s = asyncio.get_running_loop().time, 0.0
         pause_changes, asked = -1, list[int]()
         while True:
-            work, now = _work(request.work, self._log.version), self._log.unix_ms()
+            if seat.is_untold and sent is not None:  # Before any look, so that its answer overlaps with the commit.
+                yield self._told(news, seat)
+            if version != self._log.version:
+                work = _work(request.work, version := self._log.version)
             if pause_changes != self._changes.pause_changes:  # A later claim says itself whether a pause is asked for.
                 pause_changes = self._changes.pause_changes
                 asked = self._read(partial(self._asked_to_pause, work, holder))
+            now = self._log.unix_ms()
             until_unix_ms = now if self._log.knows_time else 0
-            first = (
-                None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, until_unix_ms, now))
-            )
-            has_work = first is not None and first[0] <= until_unix_ms
-            news = pb.WatchWorkResponse(
-                has_work=has_work,
-                cancelled=[run.number for run in self._read(partial(self._rows.cancelled_of, work, holder))],
-                holders=self._read(partial(self._rows.holders, work.namespace, _HOLDERS))
-                if request.wants_holders
-                else (),
-                is_paused=self._rows.is_paused,
-                asked_to_pause=asked,
-                tells_pauses=True,
-            )
+            first, news = self._read(partial(self._look_for_work, request, work, until_unix_ms, now))
+            has_work = seat.has_work = news.has_work
+            news.asked_to_pause.extend(asked)
             state = (news.SerializeToString(), first if has_work else None, asked and pause_changes)
             if state != sent or clock() - sent_s >= PROGRESS_S / 2 or (has_work and now >= repeat_unix_ms):
                 repeat_s = _REPEAT_WORK_S if state != sent else min(2 * repeat_s, 3600)
                 sent, repeat_unix_ms = state, now + round(repeat_s * 1000)
-                news.header.CopyFrom(self._headers.make())
-                yield news
+                yield self._told(news, seat)
                 sent_s = clock()
-            else:
+            elif not seat.is_untold:
                 due_in_s = None if first is None else ((repeat_unix_ms if has_work else first[0]) - now + 1) / 1000
                 if first is not None and not has_work and not until_unix_ms:
                     due_in_s = _UNKNOWN_TIME_S
-                await self._changes.wait(work, due_in_s)
+                await self._changes.wait(subjects, due_in_s)
                 if has_work:  # The worker knows of work, so many changes can share one look.
                     await asyncio.sleep(_BETWEEN_NEWS_S)
+
+    def _told(self, news: pb.WatchWorkResponse, seat: Seat) -> pb.WatchWorkResponse:
+        seat.is_untold, news.has_pushed = False, seat.push is not None
+        news.header.CopyFrom(self._headers.make())
+        return news
+
+    def _look_for_work(
+        self, request: pb.WatchWorkRequest, work: Work, until_unix_ms: int, now: int
+    ) -> tuple[tuple[int, int] | None, pb.WatchWorkResponse]:
+        """Return what `first_due` does, and the news for a worker."""
+        rows, holder = self._rows, request.work.holder
+        first = None if rows.is_paused else rows.first_due(work, until_unix_ms, now)
+        holders = rows.holders(work.namespace, _HOLDERS) if request.wants_holders else ()
+        return first, pb.WatchWorkResponse(
+            has_work=first is not None and first[0] <= until_unix_ms,
+            cancelled=[run.number for run in rows.cancelled_of(work, holder)],
+            holders=[each for each in holders if each != holder],
+            is_paused=rows.is_paused,
+            tells_pauses=True,
+        )
 
     def _asked_to_pause(self, work: Work, holder: str) -> list[int]:
         return [run.number for run in self._rows.running_of(holder) if work.covers(run) and self._has_pause(run)]
@@ -352,34 +375,34 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
 
     @calls.unary
     async def ClaimRuns(self, request: pb.ClaimRunsRequest, context: Context) -> pb.ClaimRunsResponse:
-        holder, timeout_s = request.work.holder, calls.timeout_s(context)
-        work = _work(request.work, self._log.version)
+        claim = partial(self._claim_command, request, calls.actor(context, request.actor))
+        worker = request.work.SerializeToString()
+        claim(request.claim, request.limit).check()
+        if request.next_claim:
+            records.check_label("next_claim", request.next_claim)
+        # A repeated claim is always a command, since that shows other nodes that the worker has the runs.
+        pushed = await self._pushes.collect(worker, "" if request.is_repeated else request.claim, request.limit)
+        claimed = self._read(partial(self._still_running, pushed.runs))
+        if not claimed:
+            is_repeated = request.is_repeated or pushed.is_undecided
+            own = partial(claim, request.claim, request.limit, is_repeated=is_repeated)
+            claimed = await self._claim(request, own, calls.timeout_s(context))
+        if request.next_claim and len(claimed) < request.limit and self._log.version >= Since.PUSHED_WORK:
+            self._pushes.announce(worker, partial(claim, request.next_claim, request.limit - len(claimed)))
+        return pb.ClaimRunsResponse(
+            header=self._headers.make(),
+            runs=self._claimed_infos(claimed),
+            renews_together=self._log.version >= Since.WORKER_LEASES,
+            age_ms=pushed.age_ms,
+        )
 
-        def claim() -> runs.ClaimRuns:
-            return runs.ClaimRuns(
-                self._log.unix_ms(),
-                work.namespace,
-                tuple(work.workflows),
-                tuple(request.max_recoveries),
-                work.prefix,
-                work.agent,
-                holder,
-                request.claim,
-                request.ttl_ms,
-                request.limit,
-                calls.actor(context, request.actor),
-                ignores_time=not self._log.knows_time,
-                is_repeated=request.is_repeated,
-                max_delay_ms=_CLAIM_DELAY_MS,
-                run=work.run,
-                isolates=True,
-                budgets=tuple(request.budgets),
-                begun_first=True,
-                lacks_journal=work.lacks_journal,
-                keeps_writes=not self._reads.erasures.keeps_writes and self._log.version >= Since.STATE_FORMAT_7,
-            )
+    def _still_running(self, claimed: Sequence[RunRecord]) -> Sequence[RunRecord]:
+        found = [(self._rows.run_numbered(run.number), run.epoch) for run in claimed]
+        return [run for run, epoch in found if run and (run.status, run.epoch) == (RunStatus.RUNNING, epoch)]
 
-        claim().check()
+    async def _claim(
+        self, request: pb.ClaimRunsRequest, claim: Callable[[], runs.ClaimRuns], timeout_s: float
+    ) -> Sequence[RunRecord]:
         await self._log.catch_up(timeout_s)
         work = _work(request.work, self._log.version)  # A node that was behind may only now know the version.
         if request.limit and not work.run and self._log.knows_time and not self._rows.is_paused:
@@ -391,12 +414,36 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             command = claim()
         # All idle workers learn of a run, and those that come too late need no entry in the log. A repeated claim
         # does, since its receipt stops the earlier attempts.
-        found = request.is_repeated or ready or self._read(lambda: self._rows.claimed(work, holder, request.claim))
-        claimed = (await self._log.submit(command, timeout_s, RunsResult)).runs if found and request.limit else ()
-        return pb.ClaimRunsResponse(
-            header=self._headers.make(),
-            runs=self._claimed_infos(claimed),
-            renews_together=self._log.version >= Since.WORKER_LEASES,
+        known = partial(self._rows.claimed, work, command.holder, command.claim)
+        if request.limit and (command.is_repeated or ready or self._read(known)):
+            return (await self._log.submit(command, timeout_s, RunsResult)).runs
+        return ()
+
+    def _claim_command(
+        self, request: pb.ClaimRunsRequest, actor: str, key: str, limit: int, *, is_repeated: bool = False
+    ) -> runs.ClaimRuns:
+        work, version = request.work, self._log.version
+        return runs.ClaimRuns(
+            self._log.unix_ms(),
+            work.namespace,
+            tuple(work.workflows),
+            tuple(request.max_recoveries),
+            work.prefix,
+            work.agent,
+            work.holder,
+            key,
+            request.ttl_ms,
+            limit,
+            actor,
+            ignores_time=not self._log.knows_time,
+            is_repeated=is_repeated,
+            max_delay_ms=_CLAIM_DELAY_MS,
+            run=work.run,
+            isolates=True,
+            budgets=tuple(request.budgets),
+            begun_first=True,
+            lacks_journal=_lacks_journal(work, version),
+            keeps_writes=not self._reads.erasures.keeps_writes and version >= Since.STATE_FORMAT_7,
         )
 
     @calls.unary
@@ -725,8 +772,12 @@ def _work(work: pb.Work, version: int) -> Work:
     checks.check_name("namespace", work.namespace)
     checks.check_count("workflows", len(work.workflows), limits.WORKFLOWS)
     records.check_numbers(run=work.run)
-    lacks_journal = not work.has_journal and version >= Since.JOURNALED_RUNS
+    lacks_journal = _lacks_journal(work, version)
     return Work(work.namespace, list(work.workflows), work.prefix, work.agent, work.run, lacks_journal)
+
+
+def _lacks_journal(work: pb.Work, version: int) -> bool:
+    return not work.has_journal and version >= Since.JOURNALED_RUNS
 
 
 def _member[E: (runs.IfBusy, RunStatus, records.OutputKind)](kind: type[E], number: int) -> E:

@@ -37,7 +37,17 @@ from tallystick_node.core import (
 )
 from tallystick_node.core.hashing import pack_u64
 from tallystick_node.core.types import Applied, Refusal
-from tallystick_node.core.workflows import conditions, inbox, output, permits, renewals, runs, schedules, uploads
+from tallystick_node.core.workflows import (
+    conditions,
+    inbox,
+    output,
+    permits,
+    renewals,
+    returns,
+    runs,
+    schedules,
+    uploads,
+)
 from tallystick_node.core.workflows.records import WorkflowEvent, WorkflowTables
 from tallystick_node.versions import Since
 
@@ -152,6 +162,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(runs.StartRun, runs.start, shows_failure=Since.CHECKED_STARTS, options=Since.CHECKED_STARTS),
         _command(runs.ClaimRuns, runs.claim, lacks_journal=Since.JOURNALED_RUNS, keeps_writes=Since.STATE_FORMAT_7),
         _command(renewals.RenewRuns, renewals.renew, Since.WORKER_LEASES),
+        _command(returns.ReturnRuns, returns.give_back, Since.PUSHED_WORK),
         _command(runs.SuspendRun, runs.suspend),
         _command(runs.EndRun, runs.end),
         _command(runs.CancelRun, runs.cancel),

@@ -96,7 +96,9 @@ class WorkflowChanges:
         self._is_closed = True
         self._wake(list(self._waiting))
 
-    async def wait(self, subject: Subject | Work, due_in_s: float | None = None, *, is_silent: bool = False) -> bool:
+    async def wait(
+        self, subject: Subject | list[Subject], due_in_s: float | None = None, *, is_silent: bool = False
+    ) -> bool:
         """Wait for a change, until something is due, or for `PROGRESS_S`. Return True in the last case.
 
         Args:
@@ -107,7 +109,7 @@ class WorkflowChanges:
         """
         loop, began_s = asyncio.get_running_loop(), asyncio.get_running_loop().time()
         changed: asyncio.Future[None] = loop.create_future()
-        subjects = _subjects_of(subject) if isinstance(subject, Work) else [subject]
+        subjects = subject if isinstance(subject, list) else [subject]
         places = {each: self._waiting.setdefault(each, {}) for each in subjects}
         for waiting in places.values():
             waiting[changed] = None
@@ -178,11 +180,17 @@ class WorkflowChanges:
             asyncio.get_running_loop().call_soon(self._wake_some)
 
 
-def _subjects_of(work: Work) -> list[Subject]:
-    pauses = work.namespace, PAUSES
+def own_subject(work: Work, holder: str) -> Subject:
+    """Return the subject for which only one worker waits."""
+    return "", work.namespace, holder
+
+
+def subjects_of(work: Work, holder: str) -> list[Subject]:
+    """Return all that a worker waits for."""
+    subjects: list[Subject] = [own_subject(work, holder), (work.namespace, PAUSES)]
     if work.agent or not work.workflows:
-        return [pauses, (work.namespace, work.agent)]
-    return [pauses, *[(work.namespace, work.prefix, workflow) for workflow in dict.fromkeys(work.workflows)]]
+        return [*subjects, (work.namespace, work.agent)]
+    return [*subjects, *[(work.namespace, work.prefix, workflow) for workflow in dict.fromkeys(work.workflows)]]
 
 
 def _resolve(future: asyncio.Future[None]) -> None:

@@ -5,6 +5,7 @@
 run that has an agent's turn: `suspend AGENT [until=MS] [message=1] [run=NUMBER] [contexts=NAME,...]`;
 `end AGENT STATUS`; `expire AGENT`. `wake CONTEXT [ns=NAMESPACE]` wakes the runs that wait for a value in a context.
 `renew PREFIX NUMBER:EPOCH ...` renews runs for a worker with that prefix, and shows which are lost.
+`return NUMBER:EPOCH ...` takes runs back that have not reached their worker.
 Each command takes `now=MS`, and is followed by all runs as they are after it.
 """
 
@@ -12,13 +13,13 @@ from __future__ import annotations
 
 from tallystick_node.core.leases import ExpireLease
 from tallystick_node.core.types import Refusal
-from tallystick_node.core.workflows import conditions, inbox, renewals, runs, schedules
+from tallystick_node.core.workflows import conditions, inbox, renewals, returns, runs, schedules
 from tallystick_node.core.workflows.records import RunStatus
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.run_listings import RunFilter
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
 
-VERBS = set("start claim renew cancel retry send schedule fire remove suspend end expire wake".split())  # noqa: SIM905
+VERBS = set("start claim renew return cancel retry send schedule fire remove suspend end expire wake".split())  # noqa: SIM905
 
 
 def run_line(database, verb, words, options):
@@ -48,9 +49,8 @@ def command_of(rows, verb, words, options):
             now, of, rest[0], "w", b"[]", time(options.get("delay")), number("limit"), busy, number("parent")
         ),
         "claim": lambda: runs.ClaimRuns(now, "demo", ("w",), (1,), "", "", "worker", words[0], 1000, 10),
-        "renew": lambda: renewals.RenewRuns(
-            now, "demo", words[0], "", *zip(*[map(int, each.split(":")) for each in rest], strict=True)
-        ),
+        "renew": lambda: renewals.RenewRuns(now, "demo", words[0], "", *numbers_and_epochs(rest)),
+        "return": lambda: returns.ReturnRuns(now, *numbers_and_epochs(words)),
         "cancel": lambda: runs.CancelRun(now, of, rest[0], "force" in options),
         "retry": lambda: runs.RetryRun(now, of, rest[0], 0),
         "send": lambda: inbox.SendMessage(now, of, rest[0], b"1"),
@@ -65,6 +65,10 @@ def command_of(rows, verb, words, options):
         "wake": lambda: conditions.WakeRuns(now, options.get("ns", "demo"), condition_on(words[0])),
     }
     return makers[verb]()
+
+
+def numbers_and_epochs(words):
+    return zip(*[map(int, each.split(":")) for each in words], strict=True)
 
 
 def condition_on(context):

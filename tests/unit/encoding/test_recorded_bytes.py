@@ -47,7 +47,7 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, S
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import LogRecord, RememberedKey, Target
-from tallystick_node.core.workflows import conditions, inbox, output, permits, renewals, runs, schedules
+from tallystick_node.core.workflows import conditions, inbox, output, permits, renewals, returns, runs, schedules
 from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
 from tallystick_node.encoding.commands import (
     batch_commands,
@@ -180,6 +180,7 @@ SAMPLES = [
         keeps_writes=True,
     ),
     renewals.RenewRuns(7, "n", "team/", "a", (3, 2), (4, 5)),
+    returns.ReturnRuns(7, (3, 2), (4, 5)),
     runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True, ("c2", "c1"), True),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me", True),
     runs.CancelRun(7, AGENT, "r", True, "me", True, True),
