@@ -324,10 +324,13 @@ class RaftCore(PatchedSyncObj):
             return True
         now_s = self._clock()
         if not self.is_leader:
-            return min(self.next_deadline_s, self._SyncObj__raftElectionDeadline) <= now_s
+            is_cut_off = self._SyncObj__raftLeader not in self._SyncObj__connectedNodes
+            return self._SyncObj__raftElectionDeadline <= now_s or (is_cut_off and self.next_deadline_s <= now_s)
         silent_s = now_s - min(self._SyncObj__lastResponseTime.values(), default=now_s)
-        is_late = self._SyncObj__newAppendEntriesTime <= now_s or silent_s >= self._tuning.election_max_s
-        return is_late or self.commit_index < self._raft_log.last_index
+        if self._SyncObj__newAppendEntriesTime <= now_s or silent_s >= self._tuning.election_max_s:
+            return True
+        acknowledged = self._SyncObj__raftMatchIndex.values() if self._SyncObj__otherNodes else ()
+        return self.commit_index < max(acknowledged, default=self._raft_log.last_index)
 
     def _step_in_pysyncobj(self, entry: bytes | None) -> None:
         self._bind()
@@ -714,7 +717,7 @@ class RaftCore(PatchedSyncObj):
             window = self._windows[node]
             if self._clock() - window.last_sent_s >= self._tuning.heartbeat_s:
                 beat = AppendEntries(
-                    prev_index=self._heartbeat_index(node), slowest_index=self.slowest_index, round=self.round
+                    prev_index=self._heartbeat_index(node), slowest_index=self.slowest_index, round=self._rounds.round
                 )
                 window.heartbeat_sent(beat.prev_index, self._clock())
                 beat.prev_term = self._raft_log.term_at(beat.prev_index)
