@@ -11,8 +11,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, limits
@@ -123,11 +126,10 @@ class LeaseEvent(NamedTuple):
     def digest(self) -> bytes:
         lease = b"lease" + pack_u32(self.change) + pack_u64(self.epoch) + pack_u64(self.ttl_ms)
         names = (*self.target, self.holder, self.actor)
-        return hash_parts(lease + pack_u64(self.time_unix_ms), *(name.encode() for name in names))
+        return hash_parts(lease + pack_u64(self.time_unix_ms), *map(str.encode, names))
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseRecord:
+class LeaseRecord(Struct, frozen=True):
     """The newest lease of a log, held or not.
 
     Attributes:
@@ -155,8 +157,7 @@ class LeaseRecord:
         return self.change is LeaseChange.ACQUIRED
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseResult:
+class LeaseResult(Struct, frozen=True):
     """The lease after the command."""
 
     position: int

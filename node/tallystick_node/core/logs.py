@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, payloads, run_writes, schemas
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from tallystick_node.core.leases import LeaseEvent
     from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Idempotency, Operation, Target
+
+_FIRST_KEY: Final = LogRecord._fields.index("first_key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,14 +378,9 @@ def next_log_record(
     log: LogRecord, last: MutationEvent, mutations: Sequence[Mutation], document: EditableState
 ) -> LogRecord:
     """Return the log's record after an append; `last` is the event of the last mutation, `document` the new state."""
-    return log._replace(
-        seq=last.seq,
-        hash=last.hash,
-        time_unix_ms=last.time_unix_ms,
-        position=last.position,
-        log_bytes=log.log_bytes + sum([len(mutation.raw) for mutation in mutations]),
-        state_bytes=document.size_bytes,
-    )
+    log_bytes = log.log_bytes + sum([len(mutation.raw) for mutation in mutations])
+    changed = last.seq, last.hash, last.time_unix_ms, last.position, log.checkpoint, log_bytes, document.size_bytes
+    return LogRecord(log.number, log.target, *changed, *log[_FIRST_KEY:])  # `_replace` takes three times as long.
 
 
 def append_result(last: MutationEvent, mutations: int, *, replayed: bool = False) -> AppendResult:

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,20 @@ def row_sum(*columns: Column) -> int:
         else:
             others.append(column)
     return zlib.crc32(repr(others).encode(), crc)
+
+
+def row_sum_for(*types: type) -> Callable[[Sequence[Any]], int]:
+    """Return a faster `row_sum` for columns of these types. It takes a bool or an enum for its number."""
+    formats = ["%r" if each is str else "(%d,)" if each is bytes else "%d" for each in types]
+    template, of_bytes = f"[{', '.join(formats)}]", [at for at, each in enumerate(types) if each is bytes]
+
+    def sum_of(row: Sequence[Any]) -> int:
+        crc, others = 0, list(row)
+        for at in of_bytes:
+            crc, others[at] = zlib.crc32(row[at], crc), len(row[at])
+        return zlib.crc32((template % tuple(others)).encode(), crc)
+
+    return sum_of
 
 
 def key_sum(log: int, key: str, number: int, fingerprint: bytes, position: int, mutations: int) -> int:

@@ -11,11 +11,11 @@ the free disk space, empties it; writes wait for some milliseconds then."""
 WAL_MIN_BYTES: Final = 1024 * 1024
 """The write-ahead log is not emptied below this size, however little disk space is free."""
 
-WAITING_COMMANDS: Final = 256
+WAITING_COMMANDS: Final = 512
 """Applied commands that a node commits to the state's database together, at most."""
 
 WAITING_BYTES: Final = 1024 * 1024
-"""Mutations that a node commits to the state's database together, at most."""
+"""Mutations, arguments and results that a node commits to the state's database together, at most."""
 
 STATE_CACHE_BYTES: Final = 64 * 1024 * 1024
 """States of recently written agents in memory, estimated at six bytes for each byte of JSON. The newest one stays,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from tallystick_node.core import leases as core
@@ -70,7 +71,7 @@ def test_two_holders_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def generous(tables: Tables, command: AcquireLease) -> Applied:
         lease = tables.leases.lease(command.target)
         if lease is not None and lease.is_held and lease.holder != command.holder:
-            tables.leases.save(replace(lease, change=LeaseChange.RELEASED))
+            tables.leases.save(msgspec.structs.replace(lease, change=LeaseChange.RELEASED))
         return acquire(tables, command)
 
     decide_by(monkeypatch, AcquireLease, generous)

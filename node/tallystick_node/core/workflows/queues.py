@@ -34,10 +34,9 @@ def is_planned(run: RunRecord, now: int) -> bool:
 def update_queue(tables: Tables, target: Target, now: int) -> None:
     """Give `ready_unix_ms` to the first run of an agent's queue, and take it from any other."""
     rows = tables.workflows
-    first = next(iter(rows.unended(target, 1)), None)
-    if (ready := rows.ready_of(target)) is not None and (first is None or first.number != ready.number):
-        rows.save_run(ready._replace(ready_unix_ms=0))
-    if first is not None:
+    for first in rows.unended(target, 1):
+        if (ready := rows.ready_of(target)) is not None and first.number != ready.number:
+            rows.save_run(ready._replace(ready_unix_ms=0))
         lease = tables.leases.lease(target)
         ready_unix_ms = 0 if lease is not None and lease.is_held else first.due_unix_ms
         if ready_unix_ms and rows.mark(first.number, Mark.RESERVED):  # The reservation counts from this time.
@@ -86,7 +85,7 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
     save_text(tables, run, Text.RESULT, result, now)
     rows.note_end(run, status)
     rows.remove_kinds(run.number, Mark.RESERVED, Mark.COLLECTS, WaitKind.VALUE)
-    for permit in rows.permits.of_agent(run.target) if run.has_turn else ():
+    for permit in rows.permits.of_agent(run.target) if run.has_turn and rows.permits.count else ():
         if permit.run == run.number:
             rows.permits.remove(permit)
     events = release(tables, run, now, actor)
@@ -99,10 +98,10 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
 
 def release(tables: Tables, run: RunRecord, now: int, actor: str) -> list[Event]:
     """Release the lease if it is that of the run, which then has its new status already."""
-    lease = tables.leases.lease(run.target)
+    lease = tables.leases.lease(target := run.target)
     is_held = lease is not None and lease.is_held and lease.epoch == run.epoch
-    events = leases.release_lease(tables, ReleaseLease(now, run.target, run.epoch, actor)).events if is_held else ()
-    update_queue(tables, run.target, now)
+    events = leases.release_lease(tables, ReleaseLease(now, target, run.epoch, actor)).events if is_held else ()
+    update_queue(tables, target, now)
     return list(events)
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from tallystick_node.core.workflows.records import RunRecord, WorkflowEvent
+from tallystick_node.core.workflows.records import RunRecord, RunStatus, WorkflowEvent
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.events import encode_plain_event, insert_events
 
@@ -22,7 +22,8 @@ class BufferedRuns(msgspec.Struct):
     """What the commands since the last flush have changed. The rows have their checksums.
 
     Attributes:
-        runs, rows: the changed runs by their numbers, as records and as rows.
+        runs, sums: the changed runs and their checksums, by their numbers.
+        unended: those of them that have not ended.
         stored: what the database has of those runs. New ones are missing.
         agents: the namespaces and agents of those runs.
         texts: the rows of `run_texts` by their keys, and `text_bytes` is their size.
@@ -31,7 +32,8 @@ class BufferedRuns(msgspec.Struct):
     """
 
     runs: dict[int, RunRecord] = {}
-    rows: dict[int, tuple[Value, ...]] = {}
+    sums: dict[int, int] = {}
+    unended: dict[int, RunRecord] = {}
     stored: dict[int, RunRecord] = {}
     agents: set[tuple[str, str]] = set()
     texts: dict[tuple[int, int], tuple[int, int, bytes, int]] = {}
@@ -40,12 +42,25 @@ class BufferedRuns(msgspec.Struct):
     event: WorkflowEvent | None = None
     stored_event: int = 0
 
+    def add(self, run: RunRecord, total: int, before: RunRecord | None) -> None:
+        """Add a run with its checksum. `before` is its previous record."""
+        number = run.number
+        if before is not None and number not in self.runs:
+            self.stored[number] = before
+        self.runs[number], self.sums[number] = run, total
+        self.agents.add((run.namespace, run.agent))
+        if run.status < RunStatus.DONE:
+            self.unended[number] = run
+        else:
+            self.unended.pop(number, None)
+
     def copy(self) -> BufferedRuns:
         """Return a copy that later changes leave as it is."""
         return msgspec.structs.replace(
             self,
             runs=self.runs.copy(),
-            rows=self.rows.copy(),
+            sums=self.sums.copy(),
+            unended=self.unended.copy(),
             stored=self.stored.copy(),
             agents=self.agents.copy(),
             texts=self.texts.copy(),
@@ -65,11 +80,12 @@ class BufferedRuns(msgspec.Struct):
 
     def _statements(self) -> dict[str, list[tuple[Value, ...]]]:
         found = defaultdict[str, list[tuple[Value, ...]]](list)
-        for number, row in self.rows.items():
+        for number, run in self.runs.items():
+            row = (*run, self.sums[number])
             if (stored := self.stored.get(number)) is None:
                 found[_INSERT].append(row)
             else:  # SQLite rewrites only the indexes of the columns that an update names.
-                is_changed = [*map(ne, stored, row[:-1], strict=True), True]
+                is_changed = [*map(ne, stored, run, strict=True), True]
                 update = f"UPDATE runs SET {' = ?, '.join(compress(_COLUMNS, is_changed))} = ? WHERE number = ?"
                 found[update].append((*compress(row, is_changed), number))
         return found

@@ -74,10 +74,10 @@ class LogCache:
 
     def put_document(self, log_number: int, document: EditableState) -> None:
         """Cache a state, and drop others until the limit is met."""
-        self._drop_document(log_number)
+        _, bytes_before = self._documents.pop(log_number, (None, 0))
         size_bytes = document.size_bytes * _BYTES_PER_JSON_BYTE + _BYTES_PER_STATE
         self._documents[log_number] = (document, size_bytes)
-        self.document_bytes += size_bytes
+        self.document_bytes += size_bytes - bytes_before
         while self.document_bytes > self._limit_bytes and len(self._documents) > 1:
             self._drop_document(next(iter(self._documents)))
 

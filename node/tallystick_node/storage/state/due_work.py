@@ -73,7 +73,7 @@ class DueWork(WorkflowRows):
             return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
         if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
             return min(due)
-        if any(run.has_timer for run in (*self.buffered.runs.values(), *self.buffered.stored.values())):
+        if any(run.has_timer for run in (*self.buffered.unended.values(), *self.buffered.stored.values())):
             self._sql.prepare()
         later = [
             row
@@ -93,10 +93,10 @@ class DueWork(WorkflowRows):
             return []
         if kind.allowed != "1":  # Only SQL can check this condition.
             self._sql.prepare()
-        buffered, agents = self.buffered, work._replace(workflows=())
+        buffered, agents = self.buffered, Work(work.namespace, (), work.prefix, work.agent)
         found = [
             (run.ready_unix_ms, run.number)
-            for run in buffered.runs.values()
+            for run in buffered.unended.values()
             if 0 < run.ready_unix_ms <= until_unix_ms
             and run.has_timer == kind.has_timer
             and run.has_turn >= kind.has_begun
@@ -104,7 +104,9 @@ class DueWork(WorkflowRows):
             and work.covers(run)
         ]
         outdated = len([run for run in buffered.stored.values() if run.ready_unix_ms])
+        # Without a time the answer can be used again, but a search for some agents would pass all sleeping runs.
+        searched_unix_ms = until_unix_ms if work.prefix or work.agent or kind.allowed != "1" else MAX_INTEGER
         for workflow in dict.fromkeys(work.workflows):
-            stored = self._repeated(self._due_rows.first, kind, agents, workflow, until_unix_ms, limit + outdated)
-            found += [place for place in stored if place[1] not in buffered.runs]
+            stored = self._repeated(self._due_rows.first, kind, agents, workflow, searched_unix_ms, limit + outdated)
+            found += [place for place in stored if place[0] <= until_unix_ms and place[1] not in buffered.runs]
         return sorted(found)[:limit]

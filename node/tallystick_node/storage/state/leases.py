@@ -17,7 +17,7 @@ from typing import Final, cast
 
 from tallystick_node.core.leases import LeaseChange, LeaseEvent, LeaseRecord
 from tallystick_node.core.types import Target
-from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
+from tallystick_node.storage.checksums import check_sum, key_sum, row_sum_for
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection, Value
@@ -47,6 +47,7 @@ LEASE_SELECT: Final = (
 """Start of each query whose rows `lease_of` reads. Only with `change = 1` it uses the partial index."""
 
 _LEASE_UPSERT: Final = "INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_lease_sum: Final = row_sum_for(str, str, str, int, str, *[int] * 6)
 
 
 class SqlLeaseTables:
@@ -251,7 +252,7 @@ def _lease_row(record: LeaseRecord) -> tuple[Value, ...]:
         record.changed_unix_ms,
         record.position,
     )
-    return (*row, row_sum(*row))
+    return (*row, _lease_sum(row))
 
 
 def _has_newest_epochs(sql: SqliteConnection, lease_count: int) -> bool:

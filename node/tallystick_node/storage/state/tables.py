@@ -190,7 +190,7 @@ class SqlTables:
         self._has_buffered_questions = False
 
     def log(self, target: Target) -> LogRecord | None:
-        stored = self._stored(target)
+        stored = self._logs.get(target) or self._stored(target)
         return stored.record if stored is not None else None
 
     def document(self, log: LogRecord) -> EditableState:
@@ -402,7 +402,7 @@ class SqlTables:
         self.add_log_event(log.number, event)
 
     def _stored(self, target: Target) -> StoredLog | None:
-        found = self._cache.record(target) or self._logs.get(target)
+        found = self._logs.get(target) or self._cache.record(target)
         if found is not None:
             return found
         if self._cache.is_absent(target):

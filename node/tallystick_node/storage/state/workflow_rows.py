@@ -13,9 +13,11 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, cast
 
+import msgspec
+
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import Cancel, RunRecord, RunStatus
-from tallystick_node.storage.checksums import row_sum
+from tallystick_node.storage.checksums import row_sum, row_sum_for
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.buffered_runs import BufferedRuns
@@ -26,6 +28,7 @@ from tallystick_node.storage.state.workflow_schema import (
     checked_row,
     load_stage,
     portable,
+    run_sum,
     save_stage,
 )
 
@@ -42,8 +45,10 @@ _OFTEN_EMPTY: Final = ("run_waits", "messages", "budgets")
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
 
+_counters_sum: Final = row_sum_for(int, int, int, int)
 
-class _Counters(NamedTuple):
+
+class _Counters(msgspec.Struct):
     last_number: int = 0
     last_event: int = 0
     is_paused: int = 0
@@ -126,7 +131,7 @@ class WorkflowRows:
     def flush(self) -> None:
         """Write the buffered rows to the database."""
         buffered, self.buffered = self.buffered, BufferedRuns()
-        for run in buffered.runs.values():
+        for run in buffered.unended.values():
             if run.ready_unix_ms:
                 self._due_rows.note_run(run)
         buffered.write(self._sql)
@@ -145,8 +150,8 @@ class WorkflowRows:
         return bool(self._counters.is_paused)
 
     def set_paused(self, *, is_paused: bool) -> None:
-        self._counters = self._counters._replace(is_paused=int(is_paused))
-        self._put("workflows", (1, *self._counters))
+        self._counters.is_paused = int(is_paused)
+        self._put("workflows", (1, *msgspec.structs.astuple(self._counters)))
         self._changed_agents = None
 
     @property
@@ -154,19 +159,18 @@ class WorkflowRows:
         return self._counters.last_number
 
     def next_number(self) -> int:
-        last_number, last_event, is_paused = self._counters
-        self._counters = _Counters(last_number + 1, last_event, is_paused)
-        return last_number + 1
+        self._counters.last_number += 1
+        return self._counters.last_number
 
     def end_command(self, position: int) -> bytes | None:
         if not self._changes:
             return None
-        (last_number, last_event, is_paused), buffered = self._counters, self._to_buffer()
+        counters, buffered = self._counters, self._to_buffer()
         if buffered.event is None:
-            buffered.stored_event = last_event
-        self._counters = _Counters(last_number, position, is_paused)
-        row = (1, *self._counters)
-        buffered.counters = (*row, self._record_change("workflows", row))
+            buffered.stored_event = counters.last_event
+        counters.last_event = position
+        row = (1, *msgspec.structs.astuple(counters))
+        buffered.counters = (*row, self._record_change("workflows", _counters_sum(row)))
         hash_ = hashlib.sha256(b"".join(self._changes)).digest()
         self._changes.clear()
         self.woken = 0
@@ -233,12 +237,7 @@ class WorkflowRows:
         is_new = number > self._newest_run
         before = None if is_new else self.run_numbered(number)
         self._newest_run = max(self._newest_run, number)
-        row = [int(each) if isinstance(each, int) else each for each in run]
-        buffered = self._to_buffer()
-        if before is not None and number not in buffered.runs:
-            buffered.stored[number] = before
-        buffered.runs[number], buffered.rows[number] = run, (*row, self._record_change("runs", row))
-        buffered.agents.add(names)
+        self._to_buffer().add(run, self._record_change("runs", run_sum(run)), before)
         self._remember(run)
         if (queue := self._queues.get(names)) is not None:
             queue = self._queues[names] = [each for each in queue if each.number != number]
@@ -289,13 +288,12 @@ class WorkflowRows:
         return int(rows[0][0]) if rows else 0
 
     def _put(self, table: str, row: Sequence[Value]) -> None:
-        total = self._record_change(table, row)
+        total = self._record_change(table, row_sum(*portable(row)))
         self._sql.execute(f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(row)}?)", (*row, total))
         self._empty_tables.discard(table)
 
-    def _record_change(self, table: str, row: Sequence[Value]) -> int:
-        """Add a row to the hash of the command, and return its checksum."""
-        total = row_sum(*portable(row))
+    def _record_change(self, table: str, total: int) -> int:
+        """Add the checksum of a row to the hash of the command, and return it."""
         self._changes.append(b"+%b %d" % (table.encode(), total))
         return total
 

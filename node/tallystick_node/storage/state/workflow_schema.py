@@ -9,9 +9,11 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Any, Final
+from operator import itemgetter
+from typing import Any, Final, get_type_hints
 
-from tallystick_node.storage.checksums import check_sum, row_sum
+from tallystick_node.core.workflows.records import RunRecord
+from tallystick_node.storage.checksums import check_sum, row_sum, row_sum_for
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.permits import PERMIT_TABLES
@@ -102,6 +104,10 @@ STAGE_TABLE: Final = """CREATE TABLE workflow_stage (
 TABLES_OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
 TABLES_OF_AGENTS: Final = ("runs", "messages", "schedules")
 
+_RUN_TYPES: Final = tuple(get_type_hints(RunRecord).values())
+_texts_of_run: Final = itemgetter(*[at for at, each in enumerate(_RUN_TYPES) if each is str])
+_sum_of_ascii_run: Final = row_sum_for(*_RUN_TYPES)
+
 
 class Stage(enum.IntEnum):
     """How far the log has used workflows. Replicas agree on it, since the events of some commands depend on it."""
@@ -152,6 +158,13 @@ def checked_row(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[A
     *columns, stored = row
     check_sum(sql.path, f"a row of {table}", stored, *portable(columns))
     return columns
+
+
+def run_sum(run: RunRecord) -> int:
+    """Return the checksum of the row of a run."""
+    if "".join(_texts_of_run(run)).isascii():
+        return _sum_of_ascii_run(run)
+    return row_sum(*portable([int(each) if isinstance(each, int) else each for each in run]))
 
 
 def portable(columns: Sequence[Value]) -> list[Value]:

@@ -20,6 +20,7 @@ from tallystick_node.core.workflows.records import (
     WaitKind,
     Work,
 )
+from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.limits import COUNTED_WORKFLOWS
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
@@ -117,7 +118,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
     def _running(self, holder: str, which: str, *values: Value) -> list[RunRecord]:
         """Return a worker's stored runs that meet a condition, and all its buffered ones, by number."""
         buffered = [
-            run for run in self.buffered.runs.values() if run.status is RunStatus.RUNNING and run.holder == holder
+            run for run in self.buffered.unended.values() if run.status is RunStatus.RUNNING and run.holder == holder
         ]
         return sorted(self._stored_runs(f"{_OF_HOLDER} {which}", holder, *values) + buffered)
 
@@ -136,7 +137,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         query = """SELECT holder, count(*) FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ?
             GROUP BY holder LIMIT ?"""
         counts = dict(self._repeated(self._sql.look_up, query, (namespace, limit + len(self.buffered.stored))))
-        for runs, added in ((self.buffered.stored, -1), (self.buffered.runs, 1)):
+        for runs, added in ((self.buffered.stored, -1), (self.buffered.unended, 1)):
             for run in runs.values():
                 if run.status is RunStatus.RUNNING and run.namespace == namespace:
                     counts[run.holder] = counts.get(run.holder, 0) + added
@@ -261,13 +262,14 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
 
     def save_text(self, number: int, which: Text, text: bytes) -> None:
         row, buffered = (number, int(which), text), self._to_buffer()
-        buffered.texts[number, which] = (*row, self._record_change("run_texts", row))
+        buffered.texts[number, which] = (*row, self._record_change("run_texts", row_sum(*row)))
         buffered.text_bytes += len(text)
 
     # Budgets.
 
     def budget(self, number: int) -> Budget | None:
-        return next(map(Budget._make, self._look_up("budgets", "WHERE number = ?", number)), None)
+        rows = self._look_up("budgets", "WHERE number = ?", number)
+        return Budget(*rows[0]) if rows else None
 
     def budgeted_runs(self, target: Target) -> Sequence[int]:
         query = f"SELECT number FROM runs WHERE {AGENT} AND {_HAS_BUDGET} ORDER BY number"

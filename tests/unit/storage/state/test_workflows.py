@@ -26,7 +26,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
-from tallystick_node.storage.state import run_listings, workflow_rows
+from tallystick_node.storage.state import run_listings, workflow_rows, workflow_schema
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.verify import verify
 from tallystick_node.storage.state.workflow_schema import Stage, load_stage
@@ -178,8 +178,8 @@ def test_a_copy_of_the_file_has_the_runs_and_is_encrypted_like_it(tmp_path, copy
 
 
 def test_checksums_do_not_depend_on_which_characters_python_knows(store, monkeypatch):
-    row_sum, texts = workflow_rows.row_sum, []
-    monkeypatch.setattr(workflow_rows, "row_sum", lambda *row: texts.append(repr(row)) or row_sum(*row))
+    row_sum, texts = workflow_schema.row_sum, []
+    monkeypatch.setattr(workflow_schema, "row_sum", lambda *row: texts.append(repr(row)) or row_sum(*row))
     run = store.start(run_id="é", actor="\U0001fae8")
     assert store.now(run).actor == "\U0001fae8" and texts and all(text.isascii() for text in texts)
 
