@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import enum
 import os
-import secrets
 import socket
 import time
 from collections.abc import Sequence
@@ -103,7 +102,7 @@ class SystemEnvironment:
 
     def new_key(self) -> str:
         """Return a new random key."""
-        return secrets.token_hex(16)
+        return os.urandom(16).hex()
 
     def open_channel(
         self, address: str, credentials: grpc.ChannelCredentials | None, options: Sequence[tuple[str, int]]

@@ -293,6 +293,8 @@ class CallDispatch:
         for call_id in message.cancelled:
             self._cancel(call_id)
         now_s = self._loop.time()
+        # The only call of an idle node doesn't wait for a group. Calls that follow in the same pass share its sync.
+        is_lone = len(message.calls) == 1 and not self._limit.clients
         for sent in message.calls:
             call = self._admit(sent, now_s)
             if call is None:
@@ -305,7 +307,7 @@ class CallDispatch:
             self._limit.add()
             self._in_flight[call.id] = None
             together = self._methods.together.get(call.path)
-            if together is None or sent.timeout_ms < limits.TOGETHER_FROM_S * 1000:
+            if together is None or is_lone or sent.timeout_ms < limits.TOGETHER_FROM_S * 1000:
                 self.run_alone(call)
             elif together.key is None:
                 self._groups.add((together.handle, None), self, call)

@@ -42,8 +42,9 @@ class GroupedWrites:
         batch, count = first_batch(encoded)
         while len(writes) > count:
             group[writes.popitem()[0]].serve_alone()
+        most_urgent: Any = min(group, key=attrgetter("ends_s"))
         try:
-            outcomes = await self._log.propose(batch, calls.timeout_s(min(group, key=attrgetter("ends_s"))))
+            outcomes = await self._log.propose(batch, calls.timeout_s(most_urgent))
         except TallystickError as error:
             return [error if at in writes else result for at, result in enumerate(results)]
         header = self._headers.make()

@@ -86,6 +86,14 @@ async def test_calls_that_arrive_together_are_handled_together(node) -> None:
     assert node.echo.single == [b"missing"]
 
 
+async def test_only_the_first_single_call_of_an_idle_node_waits_for_no_group(node) -> None:
+    clients = [*map(node.connect, "abc")]
+    for each in clients:
+        each.send(b"x")
+    assert [await each.answers(1) for each in clients] == [[b"<x>"], [b"x"], [b"x"]]
+    assert node.echo.peers == [["b", "c"]]
+
+
 async def test_calls_whose_key_names_the_client_are_not_mixed(node) -> None:
     a, b = map(node.connect, "ab")
     a.send(b"own1", b"own2")
@@ -130,8 +138,8 @@ async def test_a_group_ends_only_when_all_its_connections_have(node) -> None:
     assert not a.calls.has_results
     node.echo.release.clear()
     a, b = map(node.connect, "ab")
-    a.send(b"wait1")
-    b.send(b"wait2")
+    a.send(b"wait1", b"wait2")
+    b.send(b"wait3")
     await until(lambda: len(node.echo.groups) == 2)
     a.calls.cancel()
     b.calls.cancel()
