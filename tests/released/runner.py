@@ -25,6 +25,7 @@ WITH_FRAMEWORKS = ("v0_2/opens frameworks", "v0_3/opens langgraph", "v0_4/opens 
 UV = (sys.executable, "-m", "uv", "--quiet")
 STEP_S = 1800
 """A step that takes this long hangs, and is ended."""
+REPEATED_CHARACTERS = 1500
 
 FRAMEWORKS = ("a2a", "claude_agent_sdk", "google_adk", "langgraph", "mcp", "openai_agents", "pydantic_ai", "strands")
 UNPINNED = ("mcp",)
@@ -39,7 +40,8 @@ class Checks:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.failed: list[str] = []
+        self.failed: dict[str, str] = {}
+        """The end of each failed step's output. It is printed again last, where a reader of a long log looks."""
         # Many processes import the same modules, so they keep their bytecode. Their temporary files go with the folder.
         self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {"TMPDIR": str(folder)}
 
@@ -59,10 +61,12 @@ class Checks:
                         os.killpg(process.pid, signal.SIGKILL)  # This ends whatever the step has left running.
                     code = await process.wait()
                 if code:
-                    self.failed.append(name)
                     break
             output.seek(0)
-            print(f"== {name}: {f'FAILED with {code}' if code else 'passed'}, {time.monotonic() - began:.0f} s\n{output.read()}", end="", flush=True)
+            text = output.read()
+        if code:
+            self.failed[name] = text[-REPEATED_CHARACTERS:]
+        print(f"== {name}: {f'FAILED with {code}' if code else 'passed'}, {time.monotonic() - began:.0f} s\n{text}", end="", flush=True)
         return not code
 
     async def install(self, name: str, *packages: object, first: tuple[tuple[object, ...], ...] = ()) -> Path | None:
@@ -127,6 +131,8 @@ def main() -> int:
             asyncio.run(all_checks(checks))
         except (KeyboardInterrupt, asyncio.CancelledError):
             return 130
+    for name, text in checks.failed.items():
+        print(f"== The end of {name}:\n{text}", end="")
     outcome = f"These checks failed: {'; '.join(checks.failed)}." if checks.failed else "All checks passed."
     print(f"{outcome} The run took {time.monotonic() - began:.0f} s.")
     return 1 if checks.failed else 0
