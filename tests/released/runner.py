@@ -109,16 +109,14 @@ async def all_checks(checks: Checks) -> None:
         await checks.check(sys.executable, "v0_3/opens", "runs")
         await checks.check(sys.executable, "v0_2/opens", "folder", "encrypted", "cluster")
 
-    async def upgrade() -> None:
-        if old := await checks.install_release():
-            await checks.check(sys.executable, "rolling", old)
-        await checks.check(sys.executable, "opens")
-
     for number in (signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     async with asyncio.TaskGroup() as group:
-        for sequence in (with_frameworks, without_frameworks, upgrade):
-            group.create_task(sequence())
+        release = group.create_task(checks.install_release())
+        for sequence in (with_frameworks(), without_frameworks(), checks.check(sys.executable, "opens")):
+            group.create_task(sequence)
+    if old := release.result():  # It limits the time of each call, so it must not share the cores with the others.
+        await checks.check(sys.executable, "rolling", old)
 
 
 def main() -> int:
