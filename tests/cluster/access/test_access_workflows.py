@@ -167,6 +167,24 @@ async def test_the_claim_of_another_worker_gives_no_run_beyond_the_grant(cluster
     assert await claimed("worker", "team/") == []
 
 
+async def test_a_pushed_run_needs_the_rights_of_its_worker_and_not_those_of_its_caller(cluster):
+    def claim(key):
+        fields = {"max_recoveries": [1], "claim": key, "next_claim": f"{key}+", "ttl_ms": 60_000, "limit": 2}
+        return request_of("ClaimRuns", work=work, **fields)
+
+    work = {"namespace": cluster.namespace, "workflows": ["helper"], "prefix": "team/", "holder": "pushed"}
+    async with cluster.connect() as admin, cluster.channel("worker", cluster.endpoint("a")) as channel:
+        stub = WorkflowServiceStub(channel)
+        news = stub.WatchWork(request_of("WatchWork", work=work))
+        await news.read()
+        await stub.ClaimRuns(claim("1"))
+        await asyncio.gather(*(admin.agent(name).start(helper) for name in ("other", "team/a")))
+        assert [run.agent for run in (await stub.ClaimRuns(claim("1+"))).runs] == ["team/a"]
+        await cluster.set_rules(grant("worker", "read", cluster.namespace, agents=["team/*"]))
+        assert await (await admin.agent("team/b").start(helper)).status() == "queued"
+        news.cancel()
+
+
 async def test_send_allows_only_sending(cluster):
     async with cluster.connect() as admin, cluster.connect_as("webhook") as webhook:
         await admin.agent("team/a").start(helper, id="r")

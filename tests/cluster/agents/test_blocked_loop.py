@@ -9,8 +9,9 @@ import time
 import pytest
 
 import tallystick
+from tallystick.leases.watchdog import Watchdog
 from tallystick.workflows.execution import Execution
-from tests.wait import until_sync
+from tests.wait import until, until_sync
 
 TTL_S = 4.0
 
@@ -68,3 +69,32 @@ async def test_the_lease_is_kept_if_the_loop_is_blocked_while_a_workflow_is_load
     monkeypatch.setattr(Execution, "_load", blocked_load)
     async with tallystick.connect(tmp_path / "agents", timeout_s=60) as client:
         assert await client.agent("a").run(loaded_late, ttl_s=TTL_S) == 1
+
+
+@pytest.mark.long
+async def test_a_blocked_worker_keeps_all_its_runs_with_one_request(tmp_path, monkeypatch):
+    sizes, send, begun, is_over = [], Watchdog._send, [], asyncio.Event()
+
+    def noting(watchdog, renewals, *args):
+        sizes.append([len(each.request.runs.numbers) for each in renewals])
+        send(watchdog, renewals, *args)
+
+    @tallystick.step
+    async def waits_behind_a_block():
+        begun.append(None)
+        await is_over.wait()
+
+    @tallystick.workflow
+    async def one_of_many_blocked(agent):
+        await waits_behind_a_block()
+        return agent.epoch
+
+    async with tallystick.connect(tmp_path / "agents", timeout_s=60) as client:
+        runs = await asyncio.gather(*(client.agent(f"a{each}").start(one_of_many_blocked) for each in range(300)))
+        async with client.worker(one_of_many_blocked, concurrency=300, ttl_s=TTL_S):
+            await until(lambda: len(begun) == 300)
+            monkeypatch.setattr(Watchdog, "_send", noting)
+            time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
+            is_over.set()
+            assert await asyncio.gather(*(run.result() for run in runs)) == [1] * 300
+    assert (sizes[0], {len(each) for each in sizes}) == ([300], {1})

@@ -133,6 +133,8 @@ CASES: list[Case] = [
     *_cases("DeleteAgent DeleteBranch CompactLog DeleteCheckpoints", ONE, named("delete", "one")),
     *_cases("PinCheckpoint", ONE, named("manage", "one")),
     *_cases("CopyAgent", {**ONE, "name": "two"}, named("read", "one"), named("write", "two")),
+    *_cases("RenewLease", {**ONE, "runs": TEAM}, prefixed("write", "team/"), variant="runs"),
+    *_cases("RenewLeases", {"leases": [{"runs": TEAM}]}, prefixed("write", "team/"), variant="runs"),
     *_cases(
         "RenewLeases",
         {"leases": [ONE, {"agent": ref("two", OTHER)}]},
