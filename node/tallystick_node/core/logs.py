@@ -380,7 +380,8 @@ def next_log_record(
     """Return the log's record after an append; `last` is the event of the last mutation, `document` the new state."""
     log_bytes = log.log_bytes + sum([len(mutation.raw) for mutation in mutations])
     changed = last.seq, last.hash, last.time_unix_ms, last.position, log.checkpoint, log_bytes, document.size_bytes
-    return LogRecord(log.number, log.target, *changed, *log[_FIRST_KEY:])  # `_replace` takes three times as long.
+    # `_replace` takes three times as long.
+    return tuple.__new__(LogRecord, (log.number, log.target, *changed, *log[_FIRST_KEY:]))
 
 
 def append_result(last: MutationEvent, mutations: int, *, replayed: bool = False) -> AppendResult:

@@ -81,7 +81,7 @@ class BufferedRuns(msgspec.Struct):
     def _statements(self) -> dict[str, list[tuple[Value, ...]]]:
         found = defaultdict[str, list[tuple[Value, ...]]](list)
         for number, run in self.runs.items():
-            row = (*run, self.sums[number])
+            row: tuple[Value, ...] = (*run, self.sums[number])
             if (stored := self.stored.get(number)) is None:
                 found[_INSERT].append(row)
             else:  # SQLite rewrites only the indexes of the columns that an update names.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final, NamedTuple
 
 from tallystick_node.storage.checksums import check_sum, row_sum
@@ -61,13 +62,13 @@ class RecentDigests:
     """Digests by index, of the newest `DIGESTS_KEPT` entries that this process applied."""
 
     def __init__(self) -> None:
-        self._digests: dict[int, bytes] = {}  # ascending
+        self._digests = OrderedDict[int, bytes]()  # ascending
 
     def put(self, index: int, digest: bytes) -> None:
         """Store the digest after a newer entry."""
         self._digests[index] = digest
         if len(self._digests) > DIGESTS_KEPT:
-            del self._digests[next(iter(self._digests))]
+            self._digests.popitem(last=False)
 
     def at(self, index: int) -> bytes | None:
         """Return the digest after the entry at `index`, or None if it is not stored."""
@@ -75,4 +76,4 @@ class RecentDigests:
 
     def begin_with(self, index: int, digest: bytes) -> None:
         """Replace all digests by this one."""
-        self._digests = {index: digest}
+        self._digests = OrderedDict({index: digest})

@@ -30,10 +30,6 @@ class RunFilter(NamedTuple):
 class RunListings(WorkflowRows):
     """The part of `SqlWorkflowTables` that lists runs."""
 
-    def running_of(self, holder: str) -> Sequence[RunRecord]:
-        """Return the runs that a worker executes."""
-        return self._runs("INDEXED BY runs_by_holder WHERE status = 2 AND holder = ? ORDER BY number", holder)
-
     def listed(self, wanted: RunFilter, below: int, limit: int) -> tuple[Sequence[RunRecord], int]:
         """Return the newest matching runs below a number, and where to continue, or 0. A page can be short."""
         first, statuses = wanted.agent or wanted.prefix, sorted(set(map(int, wanted.statuses or RunStatus)))

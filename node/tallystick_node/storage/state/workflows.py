@@ -112,6 +112,10 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
     def recovered_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
         return [run for run in self._running(holder, "AND fruitless > 0") if run.fruitless and work.covers(run)]
 
+    def running_of(self, holder: str) -> Sequence[RunRecord]:
+        """Return the runs that a worker executes."""
+        return self._running(holder, "")
+
     def is_busy(self, holder: str) -> bool:
         return bool(self._number(f"SELECT 1 FROM runs {_OF_HOLDER} LIMIT 1", holder))
 
@@ -127,7 +131,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
 
     def note_end(self, run: RunRecord, status: RunStatus) -> None:
         name = run.namespace, run.workflow
-        self.ends[name] = self.ends.pop(name, None) or Counter()
+        self.ends[name] = self.ends.pop(name) if name in self.ends else Counter()
         self.ends[name][status] += 1
         if len(self.ends) > COUNTED_WORKFLOWS:
             del self.ends[next(iter(self.ends))]
@@ -136,7 +140,8 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         """Return the workers that execute runs."""
         query = """SELECT holder, count(*) FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ?
             GROUP BY holder LIMIT ?"""
-        counts = dict(self._repeated(self._sql.look_up, query, (namespace, limit + len(self.buffered.stored))))
+        rows = self._repeated(self._sql.look_up, query, (namespace, limit + len(self.buffered.stored)))
+        counts = dict[str, int](rows)
         for runs, added in ((self.buffered.stored, -1), (self.buffered.unended, 1)):
             for run in runs.values():
                 if run.status is RunStatus.RUNNING and run.namespace == namespace:
