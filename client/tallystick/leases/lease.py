@@ -406,7 +406,7 @@ class _Watched(NamedTuple):
         return self.ref.agent
 
     @property
-    def keeper(self) -> _Watched:
+    def renewer(self) -> _Watched:
         return self
 
     def is_due(self, periods: float) -> bool:

@@ -62,7 +62,7 @@ class BlockedRenewal(NamedTuple):
     confirm: Callable[[float, Sequence[int]], None]
 
 
-class Keeper(Protocol):
+class Renewer(Protocol):
     """What renews one lease, or those of one worker."""
 
     def blocked_renewals(self, leases: Sequence[Any], /) -> Sequence[BlockedRenewal]:
@@ -77,7 +77,7 @@ class WatchedLease(Protocol):
         """The name of its agent."""
 
     @property
-    def keeper(self) -> Keeper:
+    def renewer(self) -> Renewer:
         """What renews it."""
 
     def is_due(self, periods: float) -> bool:
@@ -199,7 +199,7 @@ class Watchdog:
     def _renew_until(self, lease: WatchedLease, period_s: float, ended: threading.Event) -> None:
         while not ended.wait(period_s):
             if lease.is_due(0):
-                self._send(lease.keeper.blocked_renewals([lease]), ended)
+                self._send(lease.renewer.blocked_renewals([lease]), ended)
 
     def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
         has_responded = threading.Event()
@@ -231,10 +231,10 @@ class Watchdog:
         if (late := next((step for step in counting if step.lease.is_due(_LATE_PERIODS)), None)) is None:
             return
         _report(suspects[-1] if suspects else late, is_blocking=bool(suspects))
-        due: dict[Keeper, list[WatchedLease]] = {}
+        due: dict[Renewer, list[WatchedLease]] = {}
         for lease in dict.fromkeys(step.lease for step in counting if step.lease.is_due(_JOINING_PERIODS)):
-            due.setdefault(lease.keeper, []).append(lease)
-        renewals = [each for keeper, leases in due.items() for each in keeper.blocked_renewals(leases)]
+            due.setdefault(lease.renewer, []).append(lease)
+        renewals = [each for renewer, leases in due.items() for each in renewer.blocked_renewals(leases)]
         for batch in batched(renewals, REQUEST_LEASES, strict=False):
             self._send(batch)
 

@@ -134,8 +134,8 @@ class ClaimedLease:
         on_lost: is called once, when the lease ends in any way.
     """
 
-    def __init__(self, keeper: WorkerLease, run: workflow_pb2.RunInfo, fence: WriteEpoch, sent_s: float) -> None:
-        self.keeper: Final = keeper
+    def __init__(self, renewer: WorkerLease, run: workflow_pb2.RunInfo, fence: WriteEpoch, sent_s: float) -> None:
+        self.renewer: Final = renewer
         self.agent: Final = run.agent
         self.number: Final = run.number
         self.epoch: Final = run.epoch
@@ -143,14 +143,14 @@ class ClaimedLease:
         self.on_lost: Callable[[], None] | None = None
         self._fence: WriteEpoch | None = fence
         self._has_ended = False
-        keeper.add(self)
+        renewer.add(self)
         # The fence keeps it for good, so that code which outlives the run cannot write without a lease.
         fence.take(self, Upkeep(self._while_blocked, self._in_step, None, self._raise_epoch, self._deferring_s))
 
     @property
     def is_held(self) -> bool:
         """Whether it has not ended and was renewed in time, as far as this program knows."""
-        return self._fence is not None and self.keeper.clock() < self.confirmed_s + self.keeper.ttl_s
+        return self._fence is not None and self.renewer.clock() < self.confirmed_s + self.renewer.ttl_s
 
     @property
     def is_lost(self) -> bool:
@@ -159,7 +159,7 @@ class ClaimedLease:
 
     def is_due(self, periods: float) -> bool:
         """Return whether it is held, and was last renewed more than this many periods ago."""
-        return self.is_held and self.keeper.clock() - self.confirmed_s > periods * self.keeper.ttl_s / RENEWALS
+        return self.is_held and self.renewer.clock() - self.confirmed_s > periods * self.renewer.ttl_s / RENEWALS
 
     async def send[T](self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
         """Send a write under this lease, as the agent's own writes are sent."""
@@ -182,29 +182,31 @@ class ClaimedLease:
         """Stop using and renewing the lease."""
         if self._fence is not None:
             on_lost, self.on_lost, self._fence = self.on_lost, None, None  # Both would form reference cycles.
-            self.keeper.remove(self)
+            self.renewer.remove(self)
             if on_lost is not None:
                 on_lost()
 
     async def give_back(self) -> None:
         """Release the lease unless its run has done so, so that another worker need not wait until it expires."""
-        keeper, calls = self.keeper, self.keeper.calls
+        renewer, calls = self.renewer, self.renewer.calls
         if not (self._has_ended or calls.closed):
-            request = lease_pb2.ReleaseLeaseRequest(agent=keeper.ref(self.agent), epoch=self.epoch, actor=keeper.actor)
+            request = lease_pb2.ReleaseLeaseRequest(
+                agent=renewer.ref(self.agent), epoch=self.epoch, actor=renewer.actor
+            )
             with suppress(TallystickError):
                 timeout_s = min(calls.timeout_s, RELEASE_TIMEOUT_S)
                 await calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=timeout_s)
 
     def _while_blocked(self) -> AbstractContextManager[None]:
-        return self.keeper.watchdog.blocked(self, self.keeper.ttl_s / RENEWALS)
+        return self.renewer.watchdog.blocked(self, self.renewer.ttl_s / RENEWALS)
 
     def _in_step(self, name: str) -> AbstractContextManager[None]:
-        return self.keeper.watchdog.step(name, self)
+        return self.renewer.watchdog.step(name, self)
 
     def _deferring_s(self) -> float:
         # An overdue renewal can run while the begin is stored. A step that blocks the loop would hold it back.
-        remaining_s = self.confirmed_s + self.keeper.ttl_s - self.keeper.clock()
-        return remaining_s if remaining_s > self.keeper.ttl_s / 2 else 0.0
+        remaining_s = self.confirmed_s + self.renewer.ttl_s - self.renewer.clock()
+        return remaining_s if remaining_s > self.renewer.ttl_s / 2 else 0.0
 
     async def _raise_epoch(self) -> None:
         """The run belongs to this epoch, so it is recovered instead."""

@@ -321,8 +321,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         clock, sent_s = asyncio.get_running_loop().time, 0.0
         pause_changes, asked = -1, list[int]()
         while True:
-            if seat.is_untold and sent is not None:  # Before any look, so that its answer overlaps with the commit.
-                yield self._told(news, seat)
+            if seat.has_news and sent is not None:  # Before any look, so that its answer overlaps with the commit.
+                yield self._to_send(news, seat)
             if version != self._log.version:
                 work = _work(request.work, version := self._log.version)
             if pause_changes != self._changes.pause_changes:  # A later claim says itself whether a pause is asked for.
@@ -337,9 +337,9 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             if state != sent or clock() - sent_s >= PROGRESS_S / 2 or (has_work and now >= repeat_unix_ms):
                 repeat_s = _REPEAT_WORK_S if state != sent else min(2 * repeat_s, 3600)
                 sent, repeat_unix_ms = state, now + round(repeat_s * 1000)
-                yield self._told(news, seat)
+                yield self._to_send(news, seat)
                 sent_s = clock()
-            elif not seat.is_untold:
+            elif not seat.has_news:
                 due_in_s = None if first is None else ((repeat_unix_ms if has_work else first[0]) - now + 1) / 1000
                 if first is not None and not has_work and not until_unix_ms:
                     due_in_s = _UNKNOWN_TIME_S
@@ -347,8 +347,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
                 if has_work:  # The worker knows of work, so many changes can share one look.
                     await asyncio.sleep(_BETWEEN_NEWS_S)
 
-    def _told(self, news: pb.WatchWorkResponse, seat: Seat) -> pb.WatchWorkResponse:
-        seat.is_untold, news.has_pushed = False, seat.push is not None
+    def _to_send(self, news: pb.WatchWorkResponse, seat: Seat) -> pb.WatchWorkResponse:
+        seat.has_news, news.has_pushed = False, seat.push is not None
         news.header.CopyFrom(self._headers.make())
         return news
 

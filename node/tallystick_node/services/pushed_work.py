@@ -1,7 +1,7 @@
 """Claims a run for a waiting worker in the entry that starts it.
 
 A claim that leaves places free announces them, with the key of the worker's next claim. At the next start, the node
-makes that claim itself and tells the worker, whose request then only collects the runs. So the node knows which runs
+makes that claim itself and notifies the worker, whose request then only collects the runs. So the node knows which runs
 have never reached their worker, and returns them to the queue.
 """
 
@@ -61,14 +61,14 @@ class Seat:
 
     Attributes:
         has_work: runs wait for it already, so it is about to claim by itself.
-        is_untold: it has yet to learn of a push.
+        has_news: it has yet to learn of a push.
     """
 
     def __init__(self, namespace: str, wake: Callable[[], None]) -> None:
         self.namespace, self.wake = namespace, wake
         self.context = contextvars.copy_context()
         """That of its stream, so that a claim in its name is checked against its rights."""
-        self.has_work = self.is_untold = False
+        self.has_work = self.has_news = False
         self.push: _Push | None = None
 
 
@@ -125,7 +125,7 @@ class PushedWork:
             elif places.left and not seat.has_work and places.fits(start):
                 places.left -= 1
                 if seat.push is None:
-                    seat.push, seat.is_untold = _Push(places.first.claim, now_s), True
+                    seat.push, seat.has_news = _Push(places.first.claim, now_s), True
                     self._start(self._claim(seat, seat.push, places), seat.context.copy())
                     seat.wake()
                 return
@@ -135,7 +135,7 @@ class PushedWork:
         if (seat := self._seats.get(work)) is None:
             return Pushed()
         self._withdraw(seat)
-        push, seat.push, seat.is_untold = seat.push, None, False
+        push, seat.push, seat.has_news = seat.push, None, False
         if push is None or push.key != key:
             return Pushed()
         await push.decided.wait()

@@ -120,7 +120,7 @@ async def test_a_run_whose_claim_is_answered_late_is_renewed_at_once(cluster, cl
 
 @simulated()
 async def test_a_worker_that_cannot_renew_stops_its_runs_in_time(cluster, client, monkeypatch, caplog):
-    async def unanswered(_keeper, _group):
+    async def unanswered(_lease, _group):
         return False
 
     await start_toiling(client, 2, 100)
