@@ -426,7 +426,7 @@ class Admission:
 
 
 class _RevocationWatch:
-    """Cancels the current task once a check raises `Denied`. It looks when it is told to, and when a token expires."""
+    """Cancels the current task once a check raises `Denied`. It checks after new rules and at the expiry."""
 
     def __init__(self, check: Callable[[], None], until_expiry_s: Callable[[], float | None]) -> None:
         self._check, self._until_expiry_s = check, until_expiry_s

@@ -9,7 +9,7 @@ RESULTS_BYTES: Final = 256 * 1024
 TOGETHER: Final = 32
 """Calls that are handled together, also of different clients."""
 TOGETHER_BYTES: Final = 512 * 1024
-"""Size at which a group of calls is complete: the appends of a group then fit into one command."""
+"""Size at which a group of calls is complete: the writes of a group then fit into one command."""
 GROUPS: Final = 16
 """Groups of calls that run at the same time for one client; if several clients make calls, each gets an equal share, at
 least one. Further calls wait."""
