@@ -433,7 +433,7 @@ class Runner[Result]:
             done.set_result(is_exchanged)
 
     def _report_changes(self) -> None:
-        """Tell those who wait for a read, another leader, other members or the need for a snapshot."""
+        """Report a read that can be served, another leader, other members, and the need for a snapshot."""
         replica, reader = self._replica, self._reader
         if reader is not None and not reader.done() and replica.take_read() == self._reader_number:
             reader.set_result(None)
