@@ -110,7 +110,8 @@ class Code:
             self._calls[task] = self._calls.get(task, 0) + change
         lanes.count_call(change)
         for loop in FRAMEWORK_LOOPS.get():
-            self._loop_calls[loop] = self._loop_calls.get(loop, 0) + change
+            if count := self._loop_calls.pop(loop, 0) + change:  # A loop that stayed would keep its conversation alive.
+                self._loop_calls[loop] = count
 
     @property
     def is_main_in_call(self) -> bool:
@@ -120,7 +121,7 @@ class Code:
     @property
     def has_hidden_tasks(self) -> bool:
         """Whether a framework's loop is in a call. Its other tasks then seem to wait, whatever they are doing."""
-        return any(self._loop_calls.values())
+        return bool(self._loop_calls)
 
     def survey(self) -> Survey:
         """Look at what the tasks and threads wait for. If that fails with this Python, the survey has none of them."""

@@ -1,10 +1,13 @@
 """Which earlier turns a graph continues under `run_graph`."""
 
+import asyncio
+import gc
 import operator
 from contextlib import nullcontext
 from typing import Annotated, TypedDict
 
 import pytest
+from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import MessagesState, StateGraph
 
@@ -101,6 +104,24 @@ def test_a_late_turn_deserializes_as_much_as_an_early_one(monkeypatch):
     monkeypatch.setattr(JsonPlusSerializer, "loads_typed", counted)
     simulate(scenario)
     assert counts[-1] == counts[1]
+
+
+@tallystick.workflow
+async def long_chat(agent):
+    for _ in range(12):
+        await run_graph(agent, deployed.graph, {"messages": [("user", "Again")]}, {"configurable": {"thread_id": "t"}})
+    await asyncio.sleep(120)  # Until it is due, even a cancelled timer keeps the context of its turn.
+    gc.collect()
+    return sum(type(each) is HumanMessage and each.content == "Again" for each in gc.get_objects())
+
+
+def test_a_run_with_many_turns_does_not_keep_the_conversation_of_each():
+    async def scenario(_cluster, client):
+        deploy(chat("bot"))
+        async with client.worker(long_chat):
+            return await (await client.agent("ann").start(long_chat)).result()
+
+    assert simulate(scenario) <= 3 * 12  # The contexts of a few timers may still have one each.
 
 
 def test_a_named_thread_has_memory():

@@ -71,6 +71,11 @@ def watch_graphs(on_task_call: Callable[..., str]) -> None:
         setattr(Pregel, name, watched(getattr(Pregel, name)))
 
 
+def forget_started_graph() -> None:
+    """End a turn. The next one would otherwise keep its graph alive, and with that all earlier turns."""
+    _STARTING.set(None)
+
+
 def _with_key_function(graph: Pregel[Any], key_func: Callable[..., str]) -> Pregel[Any]:
     """Return a copy whose `@task` calls go to that function. Its nodes would too, unless they have their own policy."""
     graph, of_nodes = copy(graph), CachePolicy(key_func=lambda _input: "")

@@ -74,7 +74,11 @@ from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN
 from tallystick.integrations.langgraph.graph_storage import SubgraphStorage
 from tallystick.integrations.langgraph.graph_streams import cache_tokens, note_unparsed, stream_error
-from tallystick.integrations.langgraph.graph_subgraphs import InvokedShapes, warn_of_repeated_tasks
+from tallystick.integrations.langgraph.graph_subgraphs import (
+    InvokedShapes,
+    forget_started_graph,
+    warn_of_repeated_tasks,
+)
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_timeouts import FailingStarts, LateModelError, Timeouts
 from tallystick.runs.current import CURRENT
@@ -208,6 +212,7 @@ class GraphTasks(BaseCallbackHandler):
         finally:
             _RUNNING.set(None)
             _FAILING.set(None)
+            forget_started_graph()
             for run_id in list(self._open):
                 self._end(run_id, asyncio.CancelledError())
 
