@@ -140,8 +140,8 @@ docs: $(DOCS_VENV)/.installed   ## the manual as a site in build/site, with an e
 released: setup   ## programs, data and nodes of each release work with this version; needs the whole history
 	tests/released/run $(BIN)/python
 
-counts: setup   ## the Python calls, commands, syncs and SQL statements of one run, for each process
-	$(BIN)/python -m tests.bench.counts
+counts: setup   ## the Python calls, commands, syncs and SQL statements of one run, for each process; CASES=busy
+	$(BIN)/python -m tests.bench.counts $(CASES)
 
 BENCH_FLAGS := $(if $(QUICK),--quick) $(if $(WRITE),--write)
 bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes them there, QUICK=1 is short

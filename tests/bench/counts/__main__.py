@@ -4,7 +4,7 @@
 
 The cases are `busy` (a folder with 64 callers), `alone` (a folder with one caller), `blocking` (one step of a blocking
 run on a folder), `plain` (a whole blocking run), `cluster` and `cluster-alone` (three nodes). `--show` lists what one
-process has called, such as `worker`, `node` or `leader`.
+process has called, such as `worker`, `node` or `leader`. The exit code is 1 if a count is above its limit.
 """
 
 import argparse
@@ -42,6 +42,14 @@ CASES = {
     "cluster": Case(3, ("worker", "caller"), 64, 640),
     "cluster-alone": Case(3, ("worker", "caller"), 1, 100),
 }
+
+LIMITS = {
+    ("busy", "worker"): {"calls": 1150, "tasks": 2.2},
+    ("busy", "caller"): {"calls": 225},
+    ("busy", "node"): {"calls": 1450, "commands": 5.5},
+    ("blocking", "blocking"): {"calls": 400},
+}
+"""What has been reached, and a tenth more, since batches vary. Lower a limit when you save work."""
 
 
 class Counts(NamedTuple):
@@ -136,15 +144,22 @@ def main():
     parser.add_argument("--show", metavar="PROCESS", action="append", default=[])
     parser.add_argument("--by-file", action="store_true")
     given = parser.parse_args()
+    excesses = []
     for name in given.cases or CASES:
         found = asyncio.run(count(CASES[name]))
         print(f"{name:14}" + "".join(f"{column:>10}" for column in next(iter(found.values())).columns()))
         for process, counts in found.items():
-            print(f"  {process:12}" + "".join(f"{each:10.1f}" for each in counts.columns().values()), flush=True)
+            columns = counts.columns()
+            print(f"  {process:12}" + "".join(f"{each:10.1f}" for each in columns.values()), flush=True)
+            for column, limit in LIMITS.get((name, process), {}).items():
+                if columns[column] > limit:
+                    excesses.append(f"{name}: {process} has {columns[column]:.1f} {column}, and its limit is {limit}.")
         for process in given.show:
             if process in found:
                 print(f"\n{process}:")
                 show(found[process], given.by_file)
+    if excesses:
+        sys.exit("\n".join([*excesses, "Run it again with --show PROCESS to see what has been added."]))
 
 
 if __name__ == "__main__":

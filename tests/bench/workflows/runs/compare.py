@@ -63,8 +63,9 @@ async def measure(folder: Path, rounds: int, rate_s: float, *, with_peers: bool)
 
 def ratios(found: dict[str, Reading]) -> Iterator[str]:
     if RESTATE in found:
-        yield f"a folder to Restate, runs a second: {found[FOLDER].per_s / found[RESTATE].per_s:.2f} (target 1.0)"
-        yield f"a folder to Restate, time of one run: {found[FOLDER].one_ms / found[RESTATE].one_ms:.2f} (target 1.0)"
+        yield f"a folder to Restate, runs a second: {found[FOLDER].per_s / found[RESTATE].per_s:.2f} (target 2.0)"
+        yield f"a folder to Restate, time of one run: {found[FOLDER].one_ms / found[RESTATE].one_ms:.2f} (target 0.8)"
+        yield f"three nodes to Restate, runs a second: {found[NODES].per_s / found[RESTATE].per_s:.2f} (target 1.3)"
     if QUEUE in found:
         yield f"three nodes to DBOS's queue, runs a second: {found[NODES].per_s / found[QUEUE].per_s:.2f} (target 2.0)"
 
