@@ -65,7 +65,7 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
             may_have_lasting_steps=has_lasting and not self._reads.steps.ends_run(target),
             seq=self._reads.steps.last_seq(target),
             is_pause_asked=pause is not None and pause.is_held,
-            has_questions=bool(self._reads.agents(target.namespace, prefix_of_questions(target.agent), "", 1).items),
+            has_questions=self._reads.has_agents(target.namespace, prefix_of_questions(target.agent)),
         )
 
     @calls.unary

@@ -410,6 +410,10 @@ class StateQueries:
         rows = self._agent_rows(LOG_SELECT, namespace, within.cut(*NameRange.with_prefix(prefix)), after, limit + 1)
         return Page([log_of(self._sql, row).record for row in rows[:limit]], len(rows) > limit)
 
+    def has_agents(self, namespace: str, prefix: str) -> bool:
+        """Return whether the name of an agent starts with `prefix`. For questions, that seldom needs a commit."""
+        return bool(self._tables.agent_deletions.matching(namespace, prefix, "", "", 1))
+
     def ended_questions(self, namespace: str, name: str) -> tuple[int, list[str]]:
         """See `ended_questions.ended_questions`."""
         return ended_questions(self._sql, namespace, name)
