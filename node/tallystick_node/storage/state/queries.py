@@ -227,6 +227,7 @@ class StateQueries:
             if found.cost_bytes <= storage_limits.REBUILT_AT_ONCE_BYTES:
                 return self._rebuilt(found)
             read = found.read
+            self._sql.prepare()  # The thread sees only committed rows.
             state = await self._past_states.get(found.line[0].log.number, read.seq, read.hash)
             if state is not None:
                 return read._replace(state=state)

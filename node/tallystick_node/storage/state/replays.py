@@ -272,6 +272,7 @@ class StateReader:
             check_end(self._sql, number, rebuilt, hash_)
             self.cost_bytes += cost_bytes
             return Replay(number, rebuilt.document, seq, hash_)
+        self._sql.prepare()  # The thread sees only committed rows.
         state = await self._replays.past_states.get(number, seq, hash_)
         if state is None:
             return None
