@@ -62,7 +62,7 @@ def classes_in(values: Iterable[Any]) -> str:
     return marks_of(kind.__name__ for kind in kinds) if len(kinds) <= _CLASSES else ""
 
 
-def _has_only_builtins(value: object) -> bool:
+def _has_only_builtins(value: Any) -> bool:
     """`marshal` refuses every other class, including subclasses of builtins, and is far faster than a walk."""
     try:
         marshal.dumps(value)
