@@ -196,6 +196,7 @@ if TYPE_CHECKING:
     from tallystick.workflows.emit import emit as emit
     from tallystick.workflows.emit import usage as usage
     from tallystick.workflows.handle import RunHandle as RunHandle
+    from tallystick.workflows.run_calls import RunCall as RunCall
     from tallystick.workflows.run_claims import RunClaim as RunClaim
     from tallystick.workflows.values import Cancelled as Cancelled
     from tallystick.workflows.values import OutputEvent as OutputEvent
@@ -267,6 +268,7 @@ _EXPORTS: Final = (
     ("tallystick._current_run", "CurrentRun current_run"),
     ("tallystick.workflows.emit", "emit usage"),
     ("tallystick.workflows.handle", "RunHandle"),
+    ("tallystick.workflows.run_calls", "RunCall"),
     ("tallystick.workflows.run_claims", "RunClaim"),
     ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunCheck RunInfo RunName RunStatus"),
     ("tallystick.workflows.values", "ScheduleInfo Suspended WorkerInfo WorkersLost"),

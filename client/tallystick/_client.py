@@ -107,6 +107,7 @@ class Client:
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
         previews: bool = False,
+        record_requests: bool = True,
         early: EarlyStart | None = None,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
@@ -122,6 +123,7 @@ class Client:
         calls.long_waits = SharedTimer()
         calls.rate_spacing = RateSpacing()
         calls.guard, calls.has_previews = _guard_of(entries, calls, redact=redact), previews
+        calls.records_requests = record_requests
         calls.before_write = None if calls.guard is None else calls.guard.request
         self._secret_entries = entries
         self._namespace = namespace
@@ -628,6 +630,7 @@ class Client:
         prefix: str = "",
         ttl_s: float = DEFAULT_TTL_S,
         grace_s: float = GRACE_S,
+        version: str = "",
     ) -> Worker:
         """Execute the runs of these workflows for as long as an `async with` block lasts.
 
@@ -646,6 +649,8 @@ class Client:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
+            version: A label for this code, such as its commit. Each run that the worker executes records it in
+                `RunInfo.versions`, which costs that run one commit. It doesn't decide which runs the worker takes.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
@@ -660,6 +665,7 @@ class Client:
             prefix=prefix,
             ttl_s=ttl_s,
             grace_s=grace_s,
+            version=version,
         )
 
     def runs(

@@ -43,6 +43,7 @@ def connect(
     secrets: Iterable[SecretSource | SubjectKeys] = (),
     redact: bool = False,
     previews: bool = False,
+    record_requests: bool = True,
 ) -> Client:
     """Create a client for a cluster, or for a store in a folder.
 
@@ -88,6 +89,7 @@ def connect(
             resolved, its reference is stored in its place.
         redact: Store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
         previews: Store a short form of the arguments of each step, without secrets, in `Step.preview`.
+        record_requests: Store the request of each model call for `RunHandle.calls`, without secrets and headers.
 
     Raises:
         Invalid: An endpoint is not a valid address, `timeout_s` is not above 0, or the upcasters skip a version.
@@ -121,6 +123,7 @@ def connect(
         secrets=secrets,
         redact=redact,
         previews=previews,
+        record_requests=record_requests,
         early=early,
     )
 

@@ -45,6 +45,11 @@ class Since(enum.IntEnum):
     PUSHED_WORK = 9
     """A node can claim runs for a worker, and return those that the worker doesn't collect."""
 
+    STEP_DETAILS = 9
+    """The end of a step can have details, such as the request to a model."""
+    RETRIES_FROM_CALLS = 9
+    """The retry of a run can name a call to make again."""
+
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)
 """Nodes that read only older versions are refused. A cluster with older data moves to this one before it is written."""

@@ -86,6 +86,7 @@ from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
 from tallystick.workflows.check import CHECK_LIMIT_S
 from tallystick.workflows.decorator import Startable, Workflow
 from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.run_calls import RunCall
 from tallystick.workflows.run_claims import RunClaim
 from tallystick.workflows.store import Duration, IfBusy
 from tallystick.workflows.value_waits import WaitTarget
@@ -569,6 +570,7 @@ class SyncClient:
         prefix: str = "",
         ttl_s: float = DEFAULT_TTL_S,
         grace_s: float = GRACE_S,
+        version: str = "",
     ) -> SyncWorker:
         """Execute the runs of these workflows for as long as an `with` block lasts.
 
@@ -587,6 +589,8 @@ class SyncClient:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
+            version: A label for this code, such as its commit. Each run that the worker executes records it in
+                `RunInfo.versions`, which costs that run one commit. It doesn't decide which runs the worker takes.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
@@ -603,6 +607,7 @@ class SyncClient:
                 prefix=prefix,
                 ttl_s=ttl_s,
                 grace_s=grace_s,
+                version=version,
             ),
         )
 
@@ -3967,6 +3972,18 @@ class SyncRunHandle[ResultT]:
     def info(self) -> RunInfo:
         """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
         return self._portal.run(self._inner.info())
+
+    def calls(self) -> list[RunCall]:
+        """Return the calls that the run has made so far, in order. The calls inside a step follow that step.
+
+        A model call has its request. Other calls have none, since their arguments may be credentials. The list is empty
+        once retention has removed the run's steps.
+
+        Example:
+            for call in run.calls():
+                print("  " * call.depth + call.name, call.request, call.result)
+        """
+        return self._portal.run(self._inner.calls())
 
     def send(self, message: object, *, key: Key | None = None) -> None:
         """Send a message that only this run can take with `Agent.receive`, such as the reply that it waits for.

@@ -192,7 +192,7 @@ def question(found: Question) -> Record:
 def run(info: RunInfo) -> Record:
     """Convert a run in a list."""
     names = {"parent": info.parent and info.parent._asdict(), "awaited": [each._asdict() for each in info.awaited]}
-    record = fields(info, arguments=None, result=None, error=None, warnings=None)
+    record = fields(info, arguments=None, result=None, error=None, warnings=None, versions=None)
     hold = {"divergence": divergence(info.divergence), "resolve_commands": list(info.resolve_commands)}
     return {**record, **names, **hold}
 
@@ -207,7 +207,7 @@ def divergence(found: Divergence | None) -> Record | None:
 def whole_run(info: RunInfo) -> Record:
     """Convert a run with its arguments, and its result or error."""
     outcome = {"result": info.result, "error": info.error or None, "warnings": list(info.warnings)}
-    return {**run(info), "arguments": info.arguments, **outcome}
+    return {**run(info), "arguments": info.arguments, **outcome, "versions": list(info.versions)}
 
 
 def schedule(info: ScheduleInfo) -> Record:

@@ -43,6 +43,9 @@ class ClientCalls(Calls):
     leases: ClientLeases
     run_edits: Callable[[], RunEdits]
     has_previews: bool
+    records_requests: bool
+    request_bases: Any = None
+    """The `Bases` of recorded requests, whose module imports this one."""
     is_tracing = False
     guard: Guard | None
     """Redacts secrets; None unless the program asked for that."""

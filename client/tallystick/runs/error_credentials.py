@@ -20,6 +20,7 @@ _NAMES: Final = (
 _WORD: Final = r"(?:[A-Z]?[a-z]+|[A-Z]+)(?![\w+/=])"
 """What follows "Basic" in a sentence. Credentials are in Base64 there, which mixes cases and digits."""
 _NAME: Final = re.compile(f"{_NAMES}$")
+_ACCESS: Final = re.compile(f"(?:{_NAMES}|(?i:headers?|authorization|auth|credentials?|cookies?|extra_query))$")
 _CREDENTIAL: Final = re.compile(
     r"""(://[^\s/:@]*:)[^\s/]+(?=@)"""  # the password in a URL
     r"""|([?&][\w.-]+=)(?!\*\*\*)[^\s&'"]+"""  # any value in its query
@@ -34,6 +35,11 @@ def text_without_credentials(text: str, guard: Guard | None = None) -> str:
     if guard is not None and _CREDENTIAL.search(text):  # The pattern may cover only a part of a resolved secret.
         text = guard.redaction.text(text)
     return _CREDENTIAL.sub(rf"\1\2\3\4{_HIDDEN}", KNOWN_KINDS.text(text))
+
+
+def is_credential(name: str) -> bool:
+    """Return whether an argument or a setting of this name gives access to a service, as headers and keys do."""
+    return _ACCESS.search(name) is not None
 
 
 def without_credentials(value: Any, guard: Guard | None = None) -> Any:

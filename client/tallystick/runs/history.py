@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -132,6 +132,11 @@ class RunHistory:
             self.by_name[step.name] = found
             self._by_label[label].append(found)
             self.digests.add(digest)
+
+    @property
+    def all(self) -> Collection[StoredCall]:
+        """Every call, also those that only a note knows."""
+        return self._all.values()
 
     def add(self, call: StoredCall) -> StoredCall:
         """Add a call unless one of its name is known, and return the one that is kept."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tallystick.runs.identity import ASK, CHILD, DONE, NOTE
+from tallystick.runs.identity import ASK, CHILD, DONE, NOTE, READS
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -23,11 +23,20 @@ _OF_LIBRARY: Final = ("", ASK, DONE, "claim.finish", "claim.release", "graph.beg
 _WRITES: Final = frozenset(
     [*ADDRESSED, *(f"agent.{each}" for each in ("append", "append_many", "checkpoint", "record", "save", "update"))]
 )
+_OTHER_METHODS: Final = READS | {
+    *(f"agent.{each}" for each in ("now", "random_id", "schedule", "unschedule", "edit_context")),
+    *(f"run.{each}" for each in ("cancel", "retries", "retry", "resolve")),
+}
 
 
 def is_write(label: str) -> bool:
     """Return whether a label is that of a write to a state, a message, or the start of another run."""
     return label in _WRITES or label.startswith(CHILD)
+
+
+def is_of_client(label: str) -> bool:
+    """Return whether a label is that of a method of this library, as far as that shows without the run's agent."""
+    return label in _OF_LIBRARY or label in _WRITES or label in _OTHER_METHODS or label.startswith(CHILD)
 
 
 def is_of_program(scope: Scope, label: str) -> bool:

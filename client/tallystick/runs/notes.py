@@ -49,6 +49,8 @@ CUT: Final = "cut"
 PATCH: Final = "patch"
 DECIDED: Final = "decided"
 COUNTED: Final = "counted"
+VERSION: Final = "version"
+AGAIN: Final = "again"
 _FORGOTTEN: Final = "forgotten"
 _KINDS: Final = {
     NOTE + kind: kind
@@ -80,6 +82,8 @@ _KINDS: Final = {
         PATCH,
         DECIDED,
         COUNTED,
+        VERSION,
+        AGAIN,
         _FORGOTTEN,
     )
 }

@@ -106,6 +106,7 @@ from tallystick.runs.swappable_calls import SwappableCalls, is_known_by_order
 from tallystick.runs.threads import end_of
 
 if TYPE_CHECKING:
+    from tallystick.runs.details import Recorder
     from tallystick.runs.limits.permits import Permits
     from tallystick.secrets.guard import Guard
 
@@ -206,6 +207,7 @@ class Replay:
         is_replay: an earlier execution has stored a call or a note.
         made_labels: those of the calls that this execution has begun, since they had no stored outcome.
         permits: None until the code uses a limit.
+        recorder: None until a call has a request or usage to record.
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
         has_races: the code has called `Agent.first`.
         skips_pauses: a test has set it, so an attempt follows the last one at once.
@@ -238,6 +240,7 @@ class Replay:
         self.made_labels: Final[set[str]] = set()
         self.control: Control | None = None
         self.permits: Permits | None = None
+        self.recorder: Recorder | None = None
         self.skips_pauses = self.has_races = self.has_blocks = False
         self._agent, self._module, self._classes = agent, module, classes
         self._gate, self._rng, self.guard = gate, rng, guard
@@ -698,6 +701,8 @@ class Replay:
             elif self._has_changed_since_begin(call):
                 text = _KEY_FOR_OTHER_ARGUMENTS.format(call.label)
                 inner.on_key_read = partial(scope.run.warn, text, code=WarningCode.ARGUMENTS_DIFFER)
+            if step.asks_model or step.request:
+                await self._record_request(call, step_call)
             result = await self._call_function(call, inner, partial(function, inner, filled))
             if self._key_readers and self.reads_key(call.label):
                 await self._store_key_reader(call.label)
@@ -737,6 +742,13 @@ class Replay:
         admitted = self._gate.step(may_join=bool(scope.inside) or has_state)
         async with step.retry.limit.before(admitted, call, step_call.arguments) if step.retry.limit else admitted:
             return await self.as_attempt(call, make)
+
+    async def _record_request(self, call: Call, step_call: StepCall) -> None:
+        from tallystick.runs.details import recorder_of
+
+        if recorder := recorder_of(self):
+            await recorder.find_bases()
+            recorder.add_request(call.name, call.label, step_call.request)
 
     async def as_attempt(self, call: Call, work: Callable[[], Awaitable[JSON]]) -> JSON:
         """Count some work as an attempt at a step, for which a workflow's end and the permits around it wait."""

@@ -79,6 +79,7 @@ class StepFunction:
         tool_input: as in `Call`.
         further_arguments: short digests of what else a stored call must have had, such as the input of a turn.
         asks_model: it was decorated with `model_call`.
+        request: for a model call of a framework's loop, returns what that call sends.
         only_asks: it asks a question for a framework, and runs no code of the program.
         may_clean_up: False for an adapter's own call, such as that of a model, which has no cleanup of the program.
         on_admitted: is called once neither a hold nor a cancel has stopped the call.
@@ -105,6 +106,7 @@ class StepFunction:
     tool_input: str = field(default="", kw_only=True)
     further_arguments: Mapping[str, str] = field(default_factory=dict, compare=False, kw_only=True)
     asks_model: bool = field(default=False, kw_only=True)
+    request: Callable[[], Mapping[str, object]] | None = field(default=None, compare=False, kw_only=True)
     only_asks: bool = field(default=False, kw_only=True)
     may_clean_up: bool = field(default=True, kw_only=True)
     on_admitted: Callable[[], None] | None = field(default=None, compare=False, kw_only=True)
@@ -239,6 +241,13 @@ class StepCall(msgspec.Struct, frozen=True):
         """For a step that happens once, the digest of the arguments that `once_per` doesn't name, or "" without any."""
         free = {name: value for name, value in self.given.items() if name not in self.step.once_per}
         return digest_of(free) if free else ""
+
+    def request(self) -> Mapping[str, object]:
+        """Return what a model call sends. That of `model_call` is its arguments that are JSON, which no client is."""
+        if self.step.request:
+            return self.step.request()
+        is_whole = self.step.identified_by is None or self.step.takes_key
+        return self.given if is_whole else self.step.as_json(self.arguments, None)
 
     def once_name(self) -> str:
         """Return the name of a step that happens once."""

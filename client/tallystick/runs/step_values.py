@@ -150,7 +150,7 @@ step_of: Final = Fields()(
     revision=convert.revision,
     result_json="result",
     error=_error,
-    omit=("input_digest", "cause"),
+    omit=("input_digest", "cause", "details"),
     refused_change_json="refused_change",
 )
 

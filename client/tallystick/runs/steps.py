@@ -13,7 +13,7 @@ from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
@@ -27,6 +27,9 @@ from tallystick.runs.large_results import LargeResults
 from tallystick.runs.state import KeptState
 from tallystick.runs.step_values import Step, StepError, StepStatus, step_of
 from tallystick.v1 import common_pb2, step_pb2
+
+if TYPE_CHECKING:
+    from tallystick.runs.details import Recorder
 
 PAGE: Final = 1000
 """Maximum number of steps in one response."""
@@ -50,6 +53,7 @@ REFUSED_CHANGE_BYTES: Final = 256 * 1024
 """Maximum size of a refused change that is stored with the result. Of a larger one, only the refusal is stored."""
 
 _BEGINS: Final = (step_pb2.BeginStepRequest, step_pb2.BeginTurnRequest)
+_ENDS: Final = (step_pb2.EndStepRequest, step_pb2.CompleteStepRequest)
 
 type _Answer = step_pb2.BeginStepResponse | step_pb2.EndStepResponse | step_pb2.TurnResponse
 
@@ -401,6 +405,7 @@ class StepRequests:
         """During a run, where its steps have ended."""
         self.kept_state = KeptState()
         self.fence = fence
+        self.recorder: Recorder | None = None
         self._last_entry: tuple[int, int] | None = None
         """The seq of the newest known entry, and the number of writes that the `Agent` object had sent by then."""
 
@@ -454,6 +459,8 @@ class StepRequests:
         request.epoch, request.actor = self.fence.epoch, self.actor
         if (extras := _EXTRAS.get()) is not None and extras[:2] == (self, getattr(request, "name", "")):
             extras[2].add_to(request)
+        if (recorder := self.recorder) and isinstance(request, _ENDS):
+            recorder.add_to(request)
         observing, log = self.calls.trackers.current(), (self.ref.agent, self.ref.branch or MAIN)
         news = observing.news(*log)
         if news is not None:
@@ -474,6 +481,8 @@ class StepRequests:
             if getattr(request, "call", b"") and error.reason is Reason.SEQ_CONFLICT:
                 raise LogHasMovedError(error.message) from None
             raise
+        if recorder and isinstance(answer, step_pb2.EndStepResponse):
+            recorder.was_stored(answer)
         first_seq, seq = self._saw(request, answer, kept_seq)
         if seq:
             self._last_entry = (seq, sent_writes)

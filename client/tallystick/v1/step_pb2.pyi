@@ -89,6 +89,7 @@ class StepInfo(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     REFUSED_CHANGE_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     INPUT_DIGEST_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -112,6 +113,8 @@ class StepInfo(_message.Message):
     """if completed: a refused state change, as submitted, until it is applied"""
     preview: _builtins.str
     """if ended: its arguments in short, if the client sent them; empty unless requested"""
+    details: _builtins.bytes
+    """if ended: as in EndStepRequest; empty unless the result or the error is requested"""
     input_digest: _builtins.bytes
     """only with `lasting`, and empty if retention has removed its begin"""
     cause: _builtins.str
@@ -142,12 +145,13 @@ class StepInfo(_message.Message):
         error: Global___StepError | None = ...,
         refused_change: _builtins.bytes = ...,
         preview: _builtins.str = ...,
+        details: _builtins.bytes = ...,
         input_digest: _builtins.bytes = ...,
         cause: _builtins.str | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "cause", b"cause", "error", b"error", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "cause", b"cause", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "input_digest", b"input_digest", "name", b"name", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "cause", b"cause", "details", b"details", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "input_digest", b"input_digest", "name", b"name", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cause: _TypeAlias = _typing.Literal["cause"]  # noqa: Y015
     _WhichOneofArgType__cause: _TypeAlias = _typing.Literal["_cause", b"_cause"]  # noqa: Y015
@@ -274,6 +278,7 @@ class EndStepRequest(_message.Message):
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
     RELEASES_LEASE_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     attempt: _builtins.int
     result: _builtins.bytes
@@ -292,6 +297,10 @@ class EndStepRequest(_message.Message):
     """release the lease with this `epoch` in the same commit, even if the end is refused"""
     preview: _builtins.str
     """the step's arguments in short, for people; at most 800 bytes"""
+    details: _builtins.bytes
+    """What else a client shows about the call, such as its request to a model; at most 384 KiB. The nodes don't read it.
+    It is left out if the entry has no room for it, or if a node is of 0.4.0.
+    """
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -317,10 +326,11 @@ class EndStepRequest(_message.Message):
         elapsed_ms: _builtins.int = ...,
         releases_lease: _builtins.bool = ...,
         preview: _builtins.str = ...,
+        details: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "end", b"end", "error", b"error", "observed", b"observed", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "begins", b"begins", "cause", b"cause", "elapsed_ms", b"elapsed_ms", "end", b"end", "epoch", b"epoch", "error", b"error", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "preview", b"preview", "releases_lease", b"releases_lease", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "begins", b"begins", "cause", b"cause", "details", b"details", "elapsed_ms", b"elapsed_ms", "end", b"end", "epoch", b"epoch", "error", b"error", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "preview", b"preview", "releases_lease", b"releases_lease", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_end: _TypeAlias = _typing.Literal["result", "error"]  # noqa: Y015
     _WhichOneofArgType_end: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015
@@ -335,7 +345,10 @@ class EndStepResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     REPLAYED_FIELD_NUMBER: _builtins.int
+    HAS_DETAILS_FIELD_NUMBER: _builtins.int
     replayed: _builtins.bool
+    has_details: _builtins.bool
+    """the end is stored with details"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -346,10 +359,11 @@ class EndStepResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         step: Global___StepInfo | None = ...,
         replayed: _builtins.bool = ...,
+        has_details: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "replayed", b"replayed", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_details", b"has_details", "header", b"header", "replayed", b"replayed", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -373,6 +387,7 @@ class CompleteStepRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     attempt: _builtins.int
     result: _builtins.bytes
@@ -388,6 +403,8 @@ class CompleteStepRequest(_message.Message):
     epoch: _builtins.int
     actor: _builtins.str
     preview: _builtins.str
+    """as in EndStepRequest"""
+    details: _builtins.bytes
     """as in EndStepRequest"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
@@ -416,10 +433,11 @@ class CompleteStepRequest(_message.Message):
         actor: _builtins.str = ...,
         observed: _common_pb2.Observed | None = ...,
         preview: _builtins.str = ...,
+        details: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "expected_seq", b"expected_seq", "observed", b"observed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "operations", b"operations", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "schema_version", b"schema_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "details", b"details", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "operations", b"operations", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "schema_version", b"schema_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015

@@ -11,6 +11,7 @@ from typing import Final
 
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import note_own_count
+from tallystick.runs.details import recorder_of
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.execution import execution_of
@@ -112,6 +113,8 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
         if isinstance(amount, bool) or not isinstance(amount, int | float) or not math.isfinite(amount):
             raise Invalid(f"the usage {name!r} must be a finite number", metadata={"field": name})
     note_own_count("usage")
+    if (scope := CURRENT.get()) and scope.inside and (recorder := recorder_of(scope.run.replay)):
+        recorder.add_usage(scope.inside, figures)
     _add(workflow_pb2.OUTPUT_KIND_USAGE, figures)
 
 

@@ -37,7 +37,7 @@ from tallystick.runs.divergence import Difference
 from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
-from tallystick.runs.notes import DIVERGED
+from tallystick.runs.notes import DIVERGED, VERSION
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import CheckType, Question
@@ -124,6 +124,8 @@ class Execution:
         on_change: called when it offers its place on the worker, or wants it back.
     """
 
+    version = ""
+    """The label of its worker."""
     replay_class = Replay
     control_class: type[WorkflowControl] = WorkflowControl
 
@@ -418,7 +420,15 @@ class Execution:
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             await self._forget(await self._retry.begin(failure, self.waits.now_unix_ms))
             await self.children.retry(failure)
+        if self.version:
+            await self._note_version()
         self._replay.journal.cursor(self._scope)
+
+    async def _note_version(self) -> None:
+        notes = self._replay.notes
+        earlier = notes.numbered(VERSION, VERSION)
+        if not earlier or earlier[-1].value["version"] != self.version:
+            await notes.write_only(notes.add(VERSION, digest_of([VERSION, len(earlier)]), {"version": self.version}))
 
     async def _load_history(self) -> None:
         stored, log = self._stored, self._agent_log

@@ -34,6 +34,7 @@ from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
 from tallystick.workflows.hold_question import HoldQuestion
+from tallystick.workflows.run_calls import RunCall, read_calls
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
@@ -127,12 +128,25 @@ class RunHandle[ResultT]:
         run, info = found.run, await self._store.info(found.run, found.now_unix_ms, is_paused=found.is_paused)
         unreported = [with_code(each, WarningCode.BUDGET_UNREPORTED) for each in budget_warnings(run)]
         info = replace(info, warnings=(*await self._store.warnings(run), *unreported))
+        info = replace(info, versions=await self._store.versions(run))
         info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
         if info.status is RunStatus.WAITING and (held := await self._first_held(run)):
             return replace(info, detail=f"{info.detail}; run {held.id} of agent {held.agent} is held")
         if info.status is RunStatus.FAILED:
             return replace(info, error=await self._store.error_text(run))
         return replace(info, result=await self._store.load(run.result)) if info.status is RunStatus.DONE else info
+
+    async def calls(self) -> list[RunCall]:
+        """Return the calls that the run has made so far, in order. The calls inside a step follow that step.
+
+        A model call has its request. Other calls have none, since their arguments may be credentials. The list is empty
+        once retention has removed the run's steps.
+
+        Example:
+            for call in await run.calls():
+                print("  " * call.depth + call.name, call.request, call.result)
+        """
+        return await read_calls(self._store, (await self._store.get(self._agent, self._id, is_brief=True)).run)
 
     async def _first_held(self, run: workflow_pb2.RunInfo) -> workflow_pb2.RunName | None:
         readable = [each for each in run.awaited if each.id]

@@ -30,12 +30,13 @@ from tallystick.payloads.payloads import Payloads
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.lookalikes import replaced_marks
-from tallystick.runs.notes import DIVERGED
+from tallystick.runs.notes import DIVERGED, VERSION
 from tallystick.runs.questions import Questions
 from tallystick.runs.refusals import refusal
 from tallystick.runs.retries.failures import call_after
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import CURRENT
+from tallystick.runs.step_values import Step
 from tallystick.runs.stored_errors import rebuilt_error, size_warning, stored_error_text
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.secrets.escaping import as_written, may_have_references
@@ -386,13 +387,20 @@ class WorkflowStore:
         stored = cast("dict[str, Any]", await self.load(run.result))
         return stored_error_text(stored["error"]) if "error" in stored else f"WorkersLost: {await self.error(run)}"
 
+    async def versions(self, run: workflow_pb2.RunInfo) -> tuple[str, ...]:
+        """Return the labels of the workers that have executed a run, in order."""
+        notes = sorted(await self._notes(run, VERSION), key=lambda step: step.ended_seq)
+        return tuple(str(cast("dict[str, JSON]", each.result)["version"]) for each in notes)
+
+    async def _notes(self, run: workflow_pb2.RunInfo, kind: str) -> list[Step]:
+        steps, prefix = self.calls.client.agent(run.agent).steps, f"{steps_name(run.token)}:{NOTE}{kind}:"
+        if not (run.started_unix_ms and (await steps.first_completed(prefix))):
+            return []
+        return [step async for step in steps.list(prefix=prefix, results=True) if isinstance(step.result, dict)]
+
     async def warnings(self, run: workflow_pb2.RunInfo) -> tuple[str, ...]:
         """Return the different warnings that the replays of a run have stored."""
-        steps, prefix = self.calls.client.agent(run.agent).steps, f"{steps_name(run.token)}:{NOTE}{DIVERGED}:"
-        if not (run.started_unix_ms and (await steps.first_completed(prefix))):
-            return ()
-        listed = steps.list(prefix=prefix, results=True)
-        notes: dict[str, Any] = {step.name: step.result async for step in listed if isinstance(step.result, dict)}
+        notes: dict[str, Any] = {step.name: step.result for step in await self._notes(run, DIVERGED)}
         gone = {name for note in notes.values() for name in note.get("names", ())}
         values = [note for name, note in notes.items() if name not in gone]
         turns = turn_warnings(values) if STATUSES[run.status].has_ended else []

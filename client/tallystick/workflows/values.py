@@ -82,6 +82,7 @@ class RunInfo:
         awaited: the runs that a waiting run waits for.
         worker: the worker that executes it, or did so last.
         recoveries: how often it has lost a worker.
+        versions: the labels of the workers that have executed it, in order. `Client.runs` leaves them out.
         usage: the sums of `tallystick.usage`, with those of its children.
         steps_prefix: the prefix of its steps, for `Steps.list`.
         arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
@@ -121,6 +122,7 @@ class RunInfo:
     warnings: tuple[str, ...] = ()
     divergence: Divergence | None = None
     resolve_commands: tuple[str, ...] = ()
+    versions: tuple[str, ...] = ()
 
     @property
     def is_held(self) -> bool:

@@ -57,6 +57,9 @@ _LOOK_FOR_DEAD_S: Final = 0.2
 _CONTACT_S: Final = 15.0
 """A node sends each worker a message about every five seconds."""
 _HEAD_START_S: Final = 0.1
+VERSION_CHARS: Final = 200
+"""Maximum length of the version label of a worker."""
+
 _OUTDATED_S: Final = 60.0
 """After it has left a run to newer code, an idle worker gives the others a head start for this long."""
 
@@ -82,12 +85,16 @@ class Worker:
         grace_s: float,
         blocking: Blocking | None,
         agent: str = "",
+        version: str = "",
     ) -> None:
         check_workflows(workflows, is_blocking=blocking is not None)
         if not (isinstance(concurrency, int) and concurrency > 0 and 0 < ttl_s < math.inf and grace_s >= 0):
             raise Invalid("concurrency and ttl_s must be greater than 0, and grace_s at least 0")
-        check_text(prefix=prefix)
-        self._store, self._calls = store, store.calls
+        check_text(prefix=prefix, version=version)
+        if len(version) > VERSION_CHARS or not version.isprintable():
+            text = f"version must be printable text of at most {VERSION_CHARS} characters"
+            raise Invalid(text, metadata={"field": "version"})
+        self._store, self._calls, self._version = store, store.calls, version
         self._open_log = open_log
         self._workflows = {each.name: each for each in workflows}
         budgets = [each.budget_text for each in self._workflows.values()]
@@ -348,6 +355,7 @@ class Worker:
             self._blocking,
             self._news.set,
         )
+        execution.version = self._version
         if run.number in self._cancelled:  # That news was faster than the claim's answer.
             execution.cancel()
         self._fences[execution], log.fence.gate = log.fence, execution.gate

@@ -35,9 +35,11 @@ from tallystick_node.core.steps import (
 from tallystick_node.core.types import Mutation, Refusal, Target
 from tallystick_node.encoding.commands import batch_commands, encode_command, encode_request
 from tallystick_node.encoding.steps import (
+    HAS_DETAILS,
     Failure,
     call_mutation,
     completed_mutation,
+    details_of,
     failed_mutation,
     failure_of,
     first_begin,
@@ -47,6 +49,7 @@ from tallystick_node.encoding.steps import (
     step_begun_mutation,
     turn_begun_mutation,
     turn_ended_mutation,
+    with_details,
 )
 from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items, unwrap_outcome
@@ -145,7 +148,10 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
 
     def _ended(self, target: Target, done: StepResult, header: common_pb2.ResponseHeader) -> step_pb2.EndStepResponse:
         step = self._step(target, done.record, None)
-        return step_pb2.EndStepResponse(header=header, step=step, replayed=done.replayed)
+        answer = step_pb2.EndStepResponse(header=header, step=step, replayed=done.replayed)
+        if done.end is not None and HAS_DETAILS in done.end.raw:
+            answer.has_details = bool(details_of(done.end.raw, done.record))
+        return answer
 
     def _end_command(self, request: step_pb2.EndStepRequest, context: Context) -> _EndCommand | StoreStep:
         """Return the command that ends a step. With `begins`, it also begins the step if all members can read that."""
@@ -159,6 +165,8 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             case _:
                 raise Invalid("a step must end with either a result or an error", metadata={"field": "end"})
         epoch, version, has_failed = request.epoch, self._log.version, end == "error"
+        if request.details and version >= Since.STEP_DETAILS:
+            mutation = with_details(mutation, name, attempt, request.details)
         if (request.begins and attempt != 1) or (not epoch and (request.begins or request.releases_lease)):
             raise Invalid(
                 "`begins` and `releases_lease` need the epoch of a lease, and `begins` is only for attempt 1",
@@ -235,6 +243,8 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             refused_change=request.refused_change,
             preview=request.preview,
         )
+        if request.details and self._log.version >= Since.STEP_DETAILS:
+            mutation = with_details(mutation, request.name, request.attempt, request.details)
         return EndStep(
             time_unix_ms=self._log.unix_ms(),
             target=messages.target(request.agent),
@@ -327,7 +337,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         elif end is not None:
             info.error.type, info.error.message = failure_of(end.raw, record)
         if end is not None:
-            info.preview = preview_of(end.raw, record)
+            info.preview, info.details = preview_of(end.raw, record), details_of(end.raw, record)
         return info
 
 
@@ -356,6 +366,7 @@ _info: Final = messages.fields(
         "error",
         "refused_change",
         "preview",
+        "details",
         "input_digest",
         "cause",
     ),

@@ -43,6 +43,7 @@ class _Options(TypedDict):
     prefix: str
     ttl_s: float
     grace_s: float
+    version: str
 
 
 class _Started(NamedTuple):
@@ -74,6 +75,11 @@ class _Started(NamedTuple):
     "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
 )
 @click.option("--previews", is_flag=True, help="Store a short form of each step's arguments, for the console.")
+@click.option("--record-requests/--no-record-requests", default=True, help="Store the request of each model call.")
+@click.option(
+    "--version", default="", envvar="TALLYSTICK_WORKER_VERSION", metavar="LABEL",
+    help="A label for this code, such as its commit, which each run records.",
+)  # fmt: skip
 @click.option("--reload", is_flag=True, help="Restart when a Python file below this folder changes. For development.")
 @click.option("--health-port", type=click.IntRange(1, 65535), metavar="PORT", help="Answer /livez and /readyz here.")
 @click.option("--health-host", default="0.0.0.0", show_default=True, help="Address of --health-port.")  # noqa: S104
@@ -97,6 +103,7 @@ def work(
     prefix: str,
     ttl_s: float,
     grace_s: float,
+    version: str,
     actor: str,
     health_host: str,
     health_port: int | None,
@@ -123,7 +130,7 @@ def work(
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter() if connection.as_json else TextFormatter())
     logging.basicConfig(handlers=[handler])  # This does nothing if one of the modules has set up logging.
-    options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
+    options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s, version=version)
     connection = connection.with_options(observe=_OBSERVE[observe], **for_client)
     health_address = f"{health_host}:{health_port}" if health_port else ""
     asyncio.run(_work(connection, workflows, actor, options, reloader, health_address))

@@ -64,6 +64,9 @@ STEP_RESULT_BYTES: Final = 512 * 1024
 STEP_REFUSED_CHANGE_BYTES: Final = 256 * 1024
 """The description of a change that was refused when a step completed, as JSON text."""
 
+STEP_DETAILS_BYTES: Final = 384 * 1024
+"""The details that go with the end of a step, such as its request to a model. Larger ones are left out."""
+
 STEP_ERROR_BYTES: Final = 16 * 1024
 """The error message of a failed step, in UTF-8."""
 

@@ -2,11 +2,13 @@
 
 Clients cannot append mutations of these kinds themselves. The payload is a JSON object in a fixed order. The result,
 error or note comes last, as the client wrote it, so that it is found without parsing. Before the result of a completed
-step there may be a description of its refused change, and before either the preview of its arguments.
+step there may be a description of its refused change, and before either the preview of its arguments and the
+client's details, in Base64.
 """
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 from collections.abc import Sequence
@@ -42,6 +44,9 @@ CALL: Final = "tallystick.call"
 PREVIEW_BYTES: Final = 800
 """Maximum size of the preview of a step's arguments, in UTF-8."""
 _PREVIEW: Final = "preview"
+_DETAILS: Final = "details"
+HAS_DETAILS: Final = b'"details":"'
+"""The end of a step without these bytes has no details."""
 _END_OF_RUN: Final = re.compile(rb'{"step":"run::[^"]+\.ended"')
 _NULL: Final = b"null"
 _REFUSED_CHANGE: Final = "refused_change"
@@ -146,6 +151,17 @@ def failed_mutation(
     return _mutation(STEP_FAILED, _head(name, attempt, preview) + _member("error") + error + b"}", cause, observed)
 
 
+def with_details(end: Mutation, name: str, attempt: int, details: bytes) -> Mutation:
+    """Return the end of an attempt with details, or as it is if they don't fit. They never get a step refused."""
+    if len(details) > limits.STEP_DETAILS_BYTES:
+        return end
+    message, head = _parse_mutation(end.raw), _head(name, attempt)
+    message.payload = b'%s%s%s",%s' % (head, HAS_DETAILS, base64.b64encode(details), message.payload[len(head) :])
+    if len(raw := message.SerializeToString()) > limits.MUTATION_BYTES:
+        return end
+    return end._replace(raw=raw, pieces=find_pieces(raw, end.operations) if end.operations else end.pieces)
+
+
 def turn_begun_mutation(
     abandons: int, note: bytes, cause: str, observed: common_pb2.Observed | None = None
 ) -> Mutation:
@@ -210,9 +226,18 @@ def preview_of(raw: bytes, record: StepRecord) -> str:
     return str(orjson.loads(preview)) if preview else ""
 
 
+def details_of(raw: bytes, record: StepRecord) -> bytes:
+    """Return the details in the mutation that ended an attempt; empty if it has none."""
+    if HAS_DETAILS not in raw:
+        return b""
+    field = "result" if record.status.is_completed else "error"
+    return base64.b64decode(_split_end(raw, record.name, record.attempt, field).details[1:-1])
+
+
 class _End(NamedTuple):
     """The values in the mutation that ended an attempt, as JSON text. Those that it doesn't have are empty."""
 
+    details: bytes
     preview: bytes
     refused_change: bytes
     last: bytes
@@ -224,11 +249,12 @@ def _split_end(raw: bytes, name: str, attempt: int, field: str) -> _End:
     except DecodeError as error:
         raise Malformed(f"a mutation: {error}") from error
     head = _head(name, attempt)
-    preview, rest = _take_member(payload.removeprefix(head), _PREVIEW)
+    details, rest = _take_member(payload.removeprefix(head), _DETAILS)
+    preview, rest = _take_member(rest, _PREVIEW)
     refused, rest = _take_member(rest, _REFUSED_CHANGE)
     if not (payload.startswith(head) and rest.startswith(_member(field)) and rest.endswith(b"}")):
         raise Malformed(f"the mutation does not end attempt {attempt} of step {name!r}")
-    return _End(preview, refused, rest[len(_member(field)) : -1])
+    return _End(details, preview, refused, rest[len(_member(field)) : -1])
 
 
 def _take_member(text: bytes, field: str) -> tuple[bytes, bytes]:

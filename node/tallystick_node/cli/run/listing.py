@@ -147,6 +147,7 @@ def _facts(run: RunInfo) -> Iterator[tuple[str, object]]:
         "schedule": run.schedule,
         **{label: time and clock(time) for label, time in times.items()},
         "worker": run.worker,
+        "versions": ", ".join(run.versions),
         "recoveries": run.recoveries,
         "retries": run.retries,
         "usage": ", ".join(f"{name} {amount:.12g}" for name, amount in run.usage.items()),
