@@ -4,7 +4,7 @@ import asyncio
 import random
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from copy import replace
 from datetime import UTC, datetime
 
 import pytest

@@ -1,6 +1,6 @@
 """Text, values and rows, without a browser."""
 
-import dataclasses
+from copy import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -80,13 +80,13 @@ def test_a_tree_unfolds_by_itself_only_up_to_a_limit_and_hides_no_key():
 
 @pytest.fixture
 def status(client):
-    return dataclasses.replace(
+    return replace(
         client.status(), node_id="a", leader_id="a", role=Role.LEADER, commit_index=100, applied_index=100, alarms=()
     )
 
 
 def test_rows_of_nodes_have_lag_and_silent_members(status):
-    behind = dataclasses.replace(status, node_id="b", role=Role.FOLLOWER, commit_index=70, applied_index=60)
+    behind = replace(status, node_id="b", role=Role.FOLLOWER, commit_index=70, applied_index=60)
     silent = EndpointStatus(
         next(m.client_endpoint for m in status.members if m.node_id == "c"), error=Unavailable("no")
     )
@@ -98,14 +98,14 @@ def test_rows_of_nodes_have_lag_and_silent_members(status):
 def test_rates_need_two_readings_and_are_never_negative(status):
     rates = Rates()
     readings = ((10, 100), (12, 150), (13, 20), (14, 20))
-    found = [rates.update([dataclasses.replace(status, applied_index=index)], now_s) for now_s, index in readings]
+    found = [rates.update([replace(status, applied_index=index)], now_s) for now_s, index in readings]
     assert found == [{}, {"a": 25}, {}, {"a": 0}]
 
 
 def test_alarms_and_a_missing_leader_are_sentences(status):
     assert node_problems([status]) == []
     alarmed = {"alarms": ("DISK_FULL", "ARCHIVE:cold"), "alarm_reasons": {"ARCHIVE:cold": "no bucket"}}
-    leaderless, disk, archive = node_problems([dataclasses.replace(status, leader_id="", **alarmed)])
+    leaderless, disk, archive = node_problems([replace(status, leader_id="", **alarmed)])
     assert "no leader" in leaderless and disk.startswith("Node a: DISK_FULL. ")
     assert archive.startswith("Node a: ARCHIVE:cold (no bucket). ")
-    assert "different clusters" in node_problems([status, dataclasses.replace(status, cluster_id="other")])[0]
+    assert "different clusters" in node_problems([status, replace(status, cluster_id="other")])[0]

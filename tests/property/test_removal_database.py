@@ -6,7 +6,7 @@ from __future__ import annotations
 import os
 import random
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

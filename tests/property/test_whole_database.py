@@ -11,7 +11,7 @@ import contextlib
 import random
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Final, NamedTuple, NoReturn
 
 from tallystick import Client, Consistency, ContextInfo, MemberInfo, TallystickError, ops

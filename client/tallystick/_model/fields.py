@@ -126,9 +126,9 @@ class Converter[SourceT, TargetT]:
     def _arguments(self, code: Mapping[str, str]) -> str:
         """Return the arguments of the target's constructor, by position where possible, which is faster."""
         arguments: list[str] = []
-        by_position = not issubclass(self.target, Message)
+        by_position = True
         for name in types_of(self.target):
-            by_position = by_position and name in code
+            by_position = by_position and name in code and name in getattr(self.target, "__match_args__", ())
             if name in code:
                 arguments.append(code[name] if by_position else f"{name}={code[name]}")
         return ", ".join(arguments)

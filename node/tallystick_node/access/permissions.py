@@ -6,9 +6,10 @@ import enum
 import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick._model.names import quote
 from tallystick_node.access import limits
@@ -23,8 +24,7 @@ class Kind(enum.StrEnum):
     CONTEXT = "context"
 
 
-@dataclass(frozen=True, slots=True)
-class Scope:
+class Scope(Struct, frozen=True):
     """A set of names. No prefix begins with another one, and no name with a prefix; prefixes are sorted."""
 
     names: frozenset[str] = frozenset()
@@ -57,8 +57,7 @@ class Scope:
 EVERYTHING: Final = Scope(prefixes=("",))
 
 
-@dataclass(frozen=True, slots=True)
-class NamespaceRight:
+class NamespaceRight(Struct, frozen=True):
     """The reach of one right in one namespace.
 
     Attributes:

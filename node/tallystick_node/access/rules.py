@@ -6,8 +6,10 @@ import difflib
 import enum
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Any, Final
+
+from msgspec import Struct, field
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.access import limits
@@ -77,8 +79,7 @@ class Token:
     expires_unix_ms: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Rules:
+class Rules(Struct, frozen=True):
     """The content of an access document. `blocked` names identities and groups, and overrides every grant."""
 
     mode: Mode = Mode.OFF

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
+from copy import replace
 from typing import Final
 
 from tallystick.errors import Compacted, Invalid

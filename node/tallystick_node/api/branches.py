@@ -6,7 +6,7 @@ Reads and writes of a branch go through `logs.py`, and the client merges the sta
 from __future__ import annotations
 
 import contextlib
-from dataclasses import replace
+from copy import replace
 from typing import Final
 
 from tallystick.errors import Compacted, Invalid, NotFound

@@ -15,12 +15,12 @@ import logging
 import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NoReturn, cast
 
 import grpc
 from google.protobuf.message import DecodeError
+from msgspec import Struct, field
 
 from tallystick.errors import Invalid, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.v1 import calls_pb2
@@ -558,8 +558,7 @@ class _CallGroups:
                 call.client.answer(call.id, call.method.serialize(response))
 
 
-@dataclass(slots=True, eq=False)
-class _Turn:
+class _Turn(Struct, eq=False):
     """Calls of one client with the same key.
 
     Attributes:
@@ -577,8 +576,7 @@ class _Turn:
         return not (self.waiting or self.running)
 
 
-@dataclass(slots=True)
-class _Queue:
+class _Queue(Struct):
     """Calls with the same key. `turns`: clients whose calls can start."""
 
     clients: dict[CallDispatch, _Turn] = field(default_factory=dict)

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick._rpc.call_limits import CUT_OFF_S
 from tallystick.errors import Reason, Unavailable
@@ -36,8 +37,7 @@ class History(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class NoHistory:
+class NoHistory(Struct, frozen=True):
     """History of a server without a cluster."""
 
     group: int = FIRST_GROUP

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 
 from tallystick.errors import Invalid
 from tallystick_node.access.rules import Mode, first_rules, parse_rules

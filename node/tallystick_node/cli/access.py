@@ -11,12 +11,13 @@ import secrets
 import shlex
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass, replace
+from copy import replace
 from datetime import UTC, datetime
 from typing import BinaryIO, Final, NamedTuple
 
 import click
 import orjson
+from msgspec import Struct
 
 from tallystick import Client, Conflict, Denied, Invalid, Reason, Revision
 from tallystick._folder.files import folder_from
@@ -112,8 +113,7 @@ def _set_mode(connection: Connection, mode: Mode, *, yes: bool) -> None:
 # The rules as a file.
 
 
-@dataclass(frozen=True, slots=True)
-class _RulesFile:
+class _RulesFile(Struct, frozen=True):
     """The content of a file.
 
     Attributes:

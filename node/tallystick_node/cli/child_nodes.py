@@ -12,10 +12,11 @@ import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
 from io import BufferedWriter
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick._os.forking import ForkedProcess, start_forked
 from tallystick._os.private_files import make_private_folder, open_private
@@ -29,8 +30,7 @@ LineSink = Callable[[str, str], None]
 """Function that gets a node id and a line of the node's log."""
 
 
-@dataclass(frozen=True, slots=True)
-class LocalNode:
+class LocalNode(Struct, frozen=True):
     """Addresses and data folder of a node on this machine."""
 
     node_id: str
@@ -45,8 +45,7 @@ class LocalNode:
         return self.folder.with_suffix(".log")
 
 
-@dataclass(frozen=True, slots=True)
-class ChildNode:
+class ChildNode(Struct, frozen=True):
     """A running node. The task `exited` ends with the process, and returns its exit code."""
 
     node: LocalNode

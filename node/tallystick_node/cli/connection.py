@@ -7,11 +7,12 @@ import functools
 import re
 import sys
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from pathlib import Path
 from typing import Any, Final
 
 import click
+from msgspec import Struct, field
 
 import tallystick
 from tallystick._folder.files import folder_from, is_store
@@ -35,8 +36,7 @@ _SHELL_WORD: Final = re.compile(r"[\w@%+=:,./-]+")
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
-@dataclass(frozen=True, slots=True)
-class Connection:
+class Connection(Struct, frozen=True):
     """Options for the client and its output."""
 
     endpoints: str

@@ -7,7 +7,7 @@ import errno
 import importlib.util
 import socket
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from copy import replace
 from typing import Final
 
 import click

@@ -23,8 +23,9 @@ import signal
 import socket
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.cli import main as run
 
@@ -33,8 +34,7 @@ _LOOK_EVERY_S: Final = 1.0
 """How often to check that the parent is alive, in seconds: other processes may hold the socket's other end too."""
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(Struct, frozen=True):
     """A command to start.
 
     `changed` and `removed` are the differences between its environment variables and those of the server. If

@@ -6,11 +6,11 @@ import dataclasses
 import os
 import shlex
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import click
+from msgspec import Struct
 
 from tallystick import Revision
 from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE, check_folder_may_be_plain
@@ -243,8 +243,7 @@ def _flags(given: Mapping[str, object]) -> Iterator[str]:
                 yield from (setting.flag, str(each))
 
 
-@dataclass(frozen=True, slots=True)
-class _KeyOptions:
+class _KeyOptions(Struct, frozen=True):
     """The options of the command. Methods raise `CliError`, `ConfigError` or `StorageError`."""
 
     backup_key: str | None

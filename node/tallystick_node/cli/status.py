@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import click
+from msgspec import Struct
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.live import Live
 from rich.text import Text
@@ -165,8 +166,7 @@ def _has_not_formed(found: Sequence[EndpointStatus]) -> bool:
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _NodeTable:
+class _NodeTable(Struct, frozen=True):
     """A row for each node. A narrow terminal gets two tables: replication, then storage."""
 
     rows: Sequence[Sequence[Text]]

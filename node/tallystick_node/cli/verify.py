@@ -13,7 +13,7 @@ import sys
 import tempfile
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, closing, contextmanager, suppress
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import Final
 

@@ -17,12 +17,12 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from io import BufferedReader, TextIOWrapper
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
 import click
+from msgspec import Struct
 
 from tallystick._util.printable import one_line
 from tallystick.errors import Corrupt, TallystickError
@@ -94,8 +94,7 @@ class _FileBoundary(NamedTuple):
     state_digest: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class _Log:
+class _Log(Struct, frozen=True):
     """The log that a file contains."""
 
     namespace: str
@@ -108,8 +107,7 @@ class _Log:
         return self.namespace, self.agent
 
 
-@dataclass(slots=True)
-class _Read:
+class _Read(Struct):
     """Result of reading a file. `hashes` has those at its start and end, and where another file starts or ends."""
 
     file: Path

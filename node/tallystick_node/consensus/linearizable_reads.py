@@ -20,8 +20,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick._util.shield import shield
 from tallystick.errors import Reason, TallystickError, Unavailable
@@ -78,8 +79,7 @@ READ_RETRY_S: Final = 0.25
 """Time after which a leader that has not answered is asked again."""
 
 
-@dataclass(slots=True)
-class LocalRead:
+class LocalRead(Struct):
     """State of this node's current read, one at a time.
 
     `number` is the newest read's. It starts with a random value, so that answers to an earlier process do not match.
@@ -131,8 +131,7 @@ class LocalRead:
         return self.number
 
 
-@dataclass(frozen=True, slots=True)
-class Read:
+class Read(Struct, frozen=True):
     """A node's read that waits for confirmation on the leader.
 
     Attributes:
@@ -148,8 +147,7 @@ class Read:
     round: int
 
 
-@dataclass(slots=True)
-class ReadRounds:
+class ReadRounds(Struct):
     """Confirmation rounds of a leader.
 
     Attributes:

@@ -12,8 +12,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Final, Protocol
+
+from msgspec import Struct, field
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import MemberChange
@@ -47,8 +49,7 @@ class NoFolders:
         return False
 
 
-@dataclass(frozen=True, slots=True)
-class LeaderView:
+class LeaderView(Struct, frozen=True):
     """Status of the leader that the checks need.
 
     Attributes:

@@ -8,8 +8,11 @@ have a node in common. `member_changes.py` checks that.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick.log.v1 import log_pb2
 
@@ -25,8 +28,7 @@ FIRST_GROUP: Final = 1
 EFFECTS_ID_BYTES: Final = 16
 
 
-@dataclass(frozen=True, slots=True)
-class Member:
+class Member(Struct, frozen=True):
     """One node of the cluster.
 
     Attributes:

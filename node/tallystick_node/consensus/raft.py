@@ -11,8 +11,9 @@ import math
 import random
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, RaftMessage, TimeoutNow
 from tallystick_node.consensus.limits import COMMIT_NOTICE_S, LOST_LEADER_BEATS, STEP_DOWN_ELECTIONS, VOTE_PAUSE_S
@@ -787,8 +788,7 @@ class RaftCore(PatchedSyncObj):
             self._send_by(0.0)
 
 
-@dataclass(slots=True)
-class _VoteCount:
+class _VoteCount(Struct):
     """Votes for this member in the current election and in its pre-vote, one per voter (fault 6 of pysyncobj)."""
 
     votes: set[str] = field(default_factory=set)

@@ -20,7 +20,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Final
 
 from msgspec import Struct
@@ -78,8 +78,7 @@ class StepOutput(Struct, frozen=True):
     flush: Flush | None
 
 
-@dataclass(frozen=True, slots=True)
-class ReplicaStatus:
+class ReplicaStatus(Struct, frozen=True):
     """Status of a member. Each index is a position in the Raft log."""
 
     is_leader: bool
@@ -808,8 +807,7 @@ class Replica[Result]:
         return self._applied[1]
 
 
-@dataclass(slots=True)
-class _LeadershipTransfer:
+class _LeadershipTransfer(Struct):
     """One attempt to transfer leadership, without waiting for an election timeout (Ongaro's thesis, 3.10).
 
     The leader stops proposing, waits until the chosen voter has its entire log, and asks it to start an election. New

@@ -7,13 +7,13 @@ several messages at once, each would be refused, and the refusals would move the
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from tallystick_node.consensus.limits import SEND_WINDOW_BYTES, SEND_WINDOW_TIMEOUT_S
 
 
-@dataclass(slots=True)
-class SendWindow:
+class SendWindow(Struct):
     """Entries that were sent to a peer and not acknowledged.
 
     Attributes:

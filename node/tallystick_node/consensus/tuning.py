@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from tallystick_node.consensus.limits import APPEND_BATCH_BYTES, JOURNAL_KEPT_BYTES, JOURNAL_TAIL_ENTRIES, JUMP_WAIT_S
 
 
-@dataclass(frozen=True, slots=True)
-class Tuning:
+class Tuning(Struct, frozen=True):
     """Timing of elections and heartbeats, and sizes of messages and of the journal.
 
     A follower waits between `election_min_s` and `election_max_s` after the last message of a leader before it starts

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
 from nicegui import ui
 
 from tallystick import (
@@ -303,8 +303,7 @@ class _AgentsCard:
         self._previous.enabled, self._next.enabled = bool(self._after), bool(page.next_after)
 
 
-@dataclass(frozen=True, slots=True)
-class _AgentPage:
+class _AgentPage(Struct, frozen=True):
     """A page of agents.
 
     Attributes:

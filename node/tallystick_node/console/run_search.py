@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
-from dataclasses import replace
+from copy import replace
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 

@@ -18,10 +18,10 @@ import itertools
 import json
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
 from typing import Any, Final
 from weakref import WeakSet
 
+from msgspec import Struct
 from nicegui import PageArguments, background_tasks, ui
 
 from tallystick import Caller, Denied, Event, Revision, TallystickError
@@ -33,8 +33,7 @@ from tallystick_node.console.widgets import Notice
 _LOOK_EVERY_S: Final = 0.005
 
 
-@dataclass(frozen=True, slots=True)
-class Settings:
+class Settings(Struct, frozen=True):
     """The options of `tallystick console` that pages need. `namespace` is the one that is shown first."""
 
     endpoints: str

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Any, Final, cast
+
+from msgspec import Struct, field
 
 from tallystick import JSON, Client, RunInfo, RunStatus
 from tallystick._model.json import decode
@@ -26,8 +28,7 @@ IN_PROGRESS: Final = ("running", "waiting")
 _CANCELLING: Final = "its cancel waits for"
 
 
-@dataclass(slots=True)
-class Listing:
+class Listing(Struct):
     """Runs, the newest first. With `has_more`, the search for them has ended at a limit."""
 
     runs: list[RunInfo] = field(default_factory=list)
@@ -67,8 +68,7 @@ async def list_runs(client: Client, pattern: str, limit: int, status: Iterable[s
     return found
 
 
-@dataclass(frozen=True, slots=True)
-class Details:
+class Details(Struct, frozen=True):
     """A run with its values, as text. Each text is "" if the run has no such value."""
 
     info: RunInfo

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2
@@ -13,8 +14,7 @@ from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerStatus:
+class WorkerStatus(Struct, frozen=True):
     """State of the document worker.
 
     Attributes:

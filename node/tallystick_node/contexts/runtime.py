@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
 from typing import Final, NoReturn
+
+from msgspec import Struct
 
 from tallystick._util.long_lived import LongLivedTasks
 from tallystick.errors import Reason, Unavailable
@@ -64,8 +65,7 @@ class NoDocuments:
         await asyncio.Event().wait()
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterView:
+class ClusterView(Struct, frozen=True):
     """The cluster as shared contexts see it.
 
     Attributes:

@@ -11,10 +11,10 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any, Final
 
 import orjson
+from msgspec import Struct
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.contexts.limits import DOCUMENT_ROOTS
@@ -48,8 +48,7 @@ _IGNORED: Final = frozenset(("$schema", "dependencies", "definitions"))
 """Keywords that the library applies although Draft 2020-12 lacks them, or that `_document` replaces."""
 
 
-@dataclass(frozen=True, slots=True)
-class ContextSchema:
+class ContextSchema(Struct, frozen=True):
     """Parsed schema of a context.
 
     Attributes:

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from tallystick._model.names import QUESTIONS
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
@@ -38,8 +40,7 @@ class NamedDeletion(NamedTuple):
     missing_ok: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteAgents:
+class DeleteAgents(Struct, frozen=True):
     """Delete agents of a namespace and apply a transaction, all or nothing.
 
     Attributes:
@@ -72,8 +73,7 @@ class DeleteAgents:
             self.transaction.check_parts(self.namespace)
 
 
-@dataclass(frozen=True, slots=True)
-class AgentsDeleteResult:
+class AgentsDeleteResult(Struct, frozen=True):
     """The agents `deleted` are gone. `transaction` has the position of the command's last event.
 
     `more`: a batch left further agents of its prefix.

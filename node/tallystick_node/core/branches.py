@@ -10,8 +10,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, payloads, retention
@@ -26,8 +27,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.types import Idempotency, Target
 
 
-@dataclass(frozen=True, slots=True)
-class Fork:
+class Fork(Struct, frozen=True):
     """Create a branch at a seq of another branch. `at_seq` None is the end of that branch."""
 
     time_unix_ms: int
@@ -44,8 +44,7 @@ class Fork:
         checks.check_name("branch", self.branch)
 
 
-@dataclass(frozen=True, slots=True)
-class ForkTeam:
+class ForkTeam(Struct, frozen=True):
     """Create a branch of each agent with this name prefix, at the seq that it had at `position`; all or none.
 
     With `from_checkpoint`, the position may also be that of a team checkpoint whose agents were compacted since.
@@ -71,8 +70,7 @@ class ForkTeam:
         checks.check_name("branch", self.branch)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteBranch:
+class DeleteBranch(Struct, frozen=True):
     """Delete a branch from which no other branch starts."""
 
     time_unix_ms: int
@@ -122,8 +120,7 @@ class BranchDeletedEvent(NamedTuple):
         return hash_log_event(b"branch deleted", self, ())
 
 
-@dataclass(frozen=True, slots=True)
-class ForkResult:
+class ForkResult(Struct, frozen=True):
     """The new branches, sorted by agent; the position is that of the last one."""
 
     position: int

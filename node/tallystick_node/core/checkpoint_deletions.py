@@ -9,8 +9,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Invalid
 from tallystick_node.core import checks, leases, limits, payloads
@@ -26,8 +27,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.types import Idempotency, LogRecord, Target
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteCheckpoints:
+class DeleteCheckpoints(Struct, frozen=True):
     """Delete checkpoints, all or none. `names` are sorted and unique; `expected_seq` and `epoch` are as in `Append`."""
 
     time_unix_ms: int
@@ -63,8 +63,7 @@ class CheckpointDeletedEvent(NamedTuple):
         return hash_log_event(b"checkpoint deleted", self, (self.name.encode(), pack_u64(self.taken)))
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointsDeleteResult:
+class CheckpointsDeleteResult(Struct, frozen=True):
     """`deleted` checkpoints are gone."""
 
     position: int

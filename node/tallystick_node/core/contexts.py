@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, limits
@@ -26,8 +28,7 @@ if TYPE_CHECKING:
 _GUID_BYTES: Final = 16
 
 
-@dataclass(frozen=True, slots=True)
-class CreateContext:
+class CreateContext(Struct, frozen=True):
     """Create a document. `guid` is its permanent id, 16 bytes; `seed` its first content."""
 
     time_unix_ms: int
@@ -44,8 +45,7 @@ class CreateContext:
         _check_guid(self.guid)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteContext:
+class DeleteContext(Struct, frozen=True):
     """Delete a document permanently. An empty `guid` accepts any document of this name."""
 
     time_unix_ms: int
@@ -61,8 +61,7 @@ class DeleteContext:
             _check_guid(self.guid)
 
 
-@dataclass(frozen=True, slots=True)
-class ExtendContextSchema:
+class ExtendContextSchema(Struct, frozen=True):
     """Replace the schema of a document by one with more roots. Nothing changes unless it still has `previous`."""
 
     time_unix_ms: int
@@ -76,8 +75,7 @@ class ExtendContextSchema:
         _check_guid(self.guid)
 
 
-@dataclass(frozen=True, slots=True)
-class AllocateWriters:
+class AllocateWriters(Struct, frozen=True):
     """Assign writer ids that were never used to an actor."""
 
     time_unix_ms: int
@@ -92,8 +90,7 @@ class AllocateWriters:
             raise Invalid("count is 0", metadata={"field": "count"})
 
 
-@dataclass(frozen=True, slots=True)
-class SealContext:
+class SealContext(Struct, frozen=True):
     """Make a document read-only until its next epoch starts."""
 
     time_unix_ms: int
@@ -106,8 +103,7 @@ class SealContext:
         _check_guid(self.guid)
 
 
-@dataclass(frozen=True, slots=True)
-class StartEpoch:
+class StartEpoch(Struct, frozen=True):
     """Start the next epoch of a read-only document with the content `base`, or without `base` continue the present one.
 
     `seal` is the position at which the document became read-only.
@@ -125,8 +121,7 @@ class StartEpoch:
         _check_guid(self.guid)
 
 
-@dataclass(frozen=True, slots=True)
-class SaveVersion:
+class SaveVersion(Struct, frozen=True):
     """Save the content of a document under a name. It may belong to a checkpoint of an agent (`target`,
     `checkpoint`)."""
 
@@ -188,8 +183,7 @@ class ContextEvent(NamedTuple):
         return hash_parts(head, *words, self.guid, self.hash)
 
 
-@dataclass(frozen=True, slots=True)
-class WriterIdsEvent:
+class WriterIdsEvent(Struct, frozen=True):
     """The writer ids `first` to `first + count - 1` were assigned to an actor."""
 
     position: int
@@ -204,8 +198,7 @@ class WriterIdsEvent:
         return hash_parts(head, self.namespace.encode(), self.actor.encode())
 
 
-@dataclass(frozen=True, slots=True)
-class ContextRecord:
+class ContextRecord(Struct, frozen=True):
     """The replicated part of a document.
 
     Attributes:
@@ -235,8 +228,7 @@ class ContextRecord:
         return self.seal != 0
 
 
-@dataclass(frozen=True, slots=True)
-class VersionRecord:
+class VersionRecord(Struct, frozen=True):
     """A saved version without its content. `digest` is the SHA-256 of the content."""
 
     position: int
@@ -252,8 +244,7 @@ class VersionRecord:
     size_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class ContextResult:
+class ContextResult(Struct, frozen=True):
     """The context after the command."""
 
     position: int
@@ -261,15 +252,13 @@ class ContextResult:
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class ContextDeleteResult:
+class ContextDeleteResult(Struct, frozen=True):
     position: int
     guid: bytes
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class WriterIdsResult:
+class WriterIdsResult(Struct, frozen=True):
     """The writer ids `first` to `first + count - 1` are assigned."""
 
     position: int
@@ -277,15 +266,13 @@ class WriterIdsResult:
     count: int
 
 
-@dataclass(frozen=True, slots=True)
-class VersionResult:
+class VersionResult(Struct, frozen=True):
     position: int
     version: VersionRecord
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class DeletedContext:
+class DeletedContext(Struct, frozen=True):
     """A deleted document, and the position of its deletion."""
 
     position: int

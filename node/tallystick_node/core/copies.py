@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import AlreadyExists, Conflict, Invalid, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, retention
@@ -29,8 +30,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.types import Idempotency
 
 
-@dataclass(frozen=True, slots=True)
-class CopyAgent:
+class CopyAgent(Struct, frozen=True):
     """Copy the log `target` to the new agent `name` of the same namespace. `expected_seq` is that of the source.
 
     With `counts_as_use`, the new log has the time of the command, so that it isn't deleted as idle.
@@ -51,8 +51,7 @@ class CopyAgent:
         checks.check_name("name", self.name)
 
 
-@dataclass(frozen=True, slots=True)
-class CopyResult:
+class CopyResult(Struct, frozen=True):
     """The copy exists; `position` is that of its last event."""
 
     position: int

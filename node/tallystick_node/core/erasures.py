@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Invalid
 from tallystick_node.core import checks, leases, limits, payloads, teams
@@ -31,8 +32,7 @@ if TYPE_CHECKING:
 _ERASED_UNIX_MS: Final = 0
 
 
-@dataclass(frozen=True, slots=True)
-class EraseAgent:
+class EraseAgent(Struct, frozen=True):
     """Erase an agent that exists or was deleted. `questions` is the name prefix of the agents with its questions.
 
     `keeps_keys`: refuse delayed attempts of its writes (`keep_erased_keys`). Since version 5 of the cluster.
@@ -53,8 +53,7 @@ class EraseAgent:
         checks.check_name("questions", self.questions)
 
 
-@dataclass(frozen=True, slots=True)
-class EraseResult:
+class EraseResult(Struct, frozen=True):
     """`number` counts the erasures of the cluster. It is 0 if payloads are left: repeat the command then."""
 
     position: int

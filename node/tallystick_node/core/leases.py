@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec import Struct
@@ -29,8 +28,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.types import Target
 
 
-@dataclass(frozen=True, slots=True)
-class AcquireLease:
+class AcquireLease(Struct, frozen=True):
     """Acquire the lease of a log, unless another holder has it. `holder` must be unique to the caller.
 
     `seen_epoch` is an epoch during which the caller waited. Refuse if a holder since then was done. 0: never.
@@ -57,8 +55,7 @@ class AcquireLease:
             )
 
 
-@dataclass(frozen=True, slots=True)
-class RenewLease:
+class RenewLease(Struct, frozen=True):
     """Restart the time until the lease expires."""
 
     time_unix_ms: int
@@ -69,8 +66,7 @@ class RenewLease:
         checks.check_target(self.target)
 
 
-@dataclass(frozen=True, slots=True)
-class ReleaseLease:
+class ReleaseLease(Struct, frozen=True):
     """End the lease that has this epoch. `is_done`: so is the work that others may be waiting to do."""
 
     time_unix_ms: int
@@ -84,8 +80,7 @@ class ReleaseLease:
         checks.check_actor(self.actor)
 
 
-@dataclass(frozen=True, slots=True)
-class ExpireLease:
+class ExpireLease(Struct, frozen=True):
     """End the lease that has this epoch if its number of renewals is still `mark`."""
 
     time_unix_ms: int

@@ -7,8 +7,10 @@ decrease.
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, payloads, run_writes, schemas
@@ -37,8 +39,7 @@ if TYPE_CHECKING:
 _FIRST_KEY: Final = LogRecord._fields.index("first_key")
 
 
-@dataclass(frozen=True, slots=True)
-class Append:
+class Append(Struct, frozen=True):
     """Append mutations, all or none.
 
     Attributes:
@@ -71,8 +72,7 @@ class Append:
         checks.check_idempotency(self.idempotency)
 
 
-@dataclass(frozen=True, slots=True)
-class Checkpoint:
+class Checkpoint(Struct, frozen=True):
     """Name the current end of a log.
 
     Attributes:
@@ -106,8 +106,7 @@ class Checkpoint:
         checks.check_metadata("pending_calls", self.pending_calls, list)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteAgent:
+class DeleteAgent(Struct, frozen=True):
     """Delete an agent with its logs, states and checkpoints."""
 
     time_unix_ms: int
@@ -195,8 +194,7 @@ class AppendResult(NamedTuple):
     checkpoint: CheckpointEvent | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointResult:
+class CheckpointResult(Struct, frozen=True):
     """The checkpoint is taken."""
 
     position: int
@@ -204,8 +202,7 @@ class CheckpointResult:
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteResult:
+class DeleteResult(Struct, frozen=True):
     """The agent or branch is deleted; its log ended at `last_seq`."""
 
     position: int

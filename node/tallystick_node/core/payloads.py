@@ -21,8 +21,9 @@ import hashlib
 import re
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, limits
@@ -58,8 +59,7 @@ _NAMED_AT_MOST: Final = 16
 """Number of missing chunks that an error lists."""
 
 
-@dataclass(frozen=True, slots=True)
-class PutChunks:
+class PutChunks(Struct, frozen=True):
     """Store chunks. Those that the namespace already has are only marked as recently used."""
 
     time_unix_ms: int
@@ -74,8 +74,7 @@ class PutChunks:
         _check_chunks(self.chunks)
 
 
-@dataclass(frozen=True, slots=True)
-class PutPayload:
+class PutPayload(Struct, frozen=True):
     """Create a payload from stored chunks, or mark an existing one as recently used."""
 
     time_unix_ms: int
@@ -90,8 +89,7 @@ class PutPayload:
         _check_manifest(self.manifest)
 
 
-@dataclass(frozen=True, slots=True)
-class CollectPayloads:
+class CollectPayloads(Struct, frozen=True):
     """Remove payloads without references, then chunks without payloads, that were last used before `before_unix_ms`.
 
     At most `limit` of each are removed, the least recently used first.
@@ -193,8 +191,7 @@ class PayloadsCollectedEvent(NamedTuple):
         return hash_parts(head, self.namespace.encode(), self.actor.encode(), self.hash)
 
 
-@dataclass(frozen=True, slots=True)
-class ChunksResult:
+class ChunksResult(Struct, frozen=True):
     """The chunks are stored; `stored` of them are new."""
 
     position: int
@@ -202,15 +199,13 @@ class ChunksResult:
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class PayloadResult:
+class PayloadResult(Struct, frozen=True):
     position: int
     record: PayloadRecord
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class CollectResult:
+class CollectResult(Struct, frozen=True):
     """Numbers of removed payloads and chunks. `replayed`: there was nothing to remove."""
 
     position: int

@@ -18,9 +18,10 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Conflict, Invalid
 from tallystick_node.core import checks, limits, payloads, runs
@@ -51,8 +52,7 @@ class RetentionPolicy(NamedTuple):
     archive: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class SetRetention:
+class SetRetention(Struct, frozen=True):
     """Replace the retention policy of a namespace."""
 
     time_unix_ms: int
@@ -69,8 +69,7 @@ class SetRetention:
             checks.check_name("archive", self.policy.archive)
 
 
-@dataclass(frozen=True, slots=True)
-class CompactLog:
+class CompactLog(Struct, frozen=True):
     """Remove a log's own mutations before `below_seq`, unless something needs them. `hash`: of the last one.
 
     Attributes:
@@ -97,8 +96,7 @@ class CompactLog:
             raise Invalid("a compaction must name the mutation before it", metadata={"field": "below_seq"})
 
 
-@dataclass(frozen=True, slots=True)
-class PinCheckpoint:
+class PinCheckpoint(Struct, frozen=True):
     """Pin or unpin a checkpoint. Retention does not remove pinned checkpoints and their states."""
 
     time_unix_ms: int
@@ -167,8 +165,7 @@ class PinnedEvent(NamedTuple):
         return hash_log_event(b"pinned" if self.is_pinned else b"unpinned", self, (self.name.encode(),))
 
 
-@dataclass(frozen=True, slots=True)
-class RetentionRecord:
+class RetentionRecord(Struct, frozen=True):
     """The retention policy of a namespace, with its author and time."""
 
     namespace: str
@@ -195,8 +192,7 @@ class KeptState(NamedTuple):
     state: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Anchor:
+class Anchor(Struct, frozen=True):
     """The newest removed mutation of a log; the retained log starts after it.
 
     Attributes:
@@ -230,15 +226,13 @@ class Hold(NamedTuple):
     detail: str
 
 
-@dataclass(frozen=True, slots=True)
-class RetentionResult:
+class RetentionResult(Struct, frozen=True):
     position: int
     record: RetentionRecord
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class CompactResult:
+class CompactResult(Struct, frozen=True):
     """The result of a compaction. The retained log starts after `anchor_seq`.
 
     `mutations` is 0 if nothing was removed; `held` lists what blocks removal.
@@ -252,8 +246,7 @@ class CompactResult:
     held: tuple[Hold, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class PinResult:
+class PinResult(Struct, frozen=True):
     """The checkpoint at `seq` is pinned or unpinned."""
 
     position: int

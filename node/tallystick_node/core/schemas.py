@@ -13,8 +13,9 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, limits
@@ -55,8 +56,7 @@ class Subject(NamedTuple):
         return f"state of {self.name}" if self.name else "state"
 
 
-@dataclass(frozen=True, slots=True)
-class RegisterSchema:
+class RegisterSchema(Struct, frozen=True):
     """Register a version of a schema. `document` is canonical JSON."""
 
     time_unix_ms: int
@@ -107,8 +107,7 @@ class SchemaEvent(NamedTuple):
         return hash_parts(head, self.namespace.encode(), self.subject.name.encode(), self.actor.encode(), self.hash)
 
 
-@dataclass(frozen=True, slots=True)
-class SchemaResult:
+class SchemaResult(Struct, frozen=True):
     position: int
     record: SchemaRecord
     replayed: bool = False

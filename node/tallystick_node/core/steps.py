@@ -12,10 +12,10 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Generator, Sequence
-from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from tallystick.errors import Conflict, NotFound, Reason, Refused
 from tallystick_node.core import checks, leases, payloads, schemas
@@ -30,8 +30,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.types import Idempotency, Target
 
 
-@dataclass(frozen=True, slots=True)
-class BeginStep:
+class BeginStep(msgspec.Struct, frozen=True):
     """Start the attempt at a step that follows `retry_of`. If the newest attempt is another one, or completed, return
     that.
 
@@ -63,8 +62,7 @@ class BeginStep:
         checks.check_idempotency(self.idempotency)
 
 
-@dataclass(frozen=True, slots=True)
-class EndStep:
+class EndStep(msgspec.Struct, frozen=True):
     """End the current attempt at a step as completed or failed. `mutation` holds the result or the error.
 
     If the mutation has operations, the state changes in the same entry. If the change of a completed step was refused,
@@ -97,8 +95,7 @@ class EndStep:
         checks.check_idempotency(self.idempotency)
 
 
-@dataclass(frozen=True, slots=True)
-class StoreStep:
+class StoreStep(msgspec.Struct, frozen=True):
     """Begin the first attempt at a step, unless that has begun, and end it. The state doesn't change.
 
     It needs no idempotency key. Only the holder of a lease sends it, so a retry has the same epoch, name and end.
@@ -125,8 +122,7 @@ class StoreStep:
         checks.check_actor(self.actor)
 
 
-@dataclass(frozen=True, slots=True)
-class BeginTurn:
+class BeginTurn(msgspec.Struct, frozen=True):
     """Start a turn. `abandons` is the seq at which the open turn began, which then never ends; 0 if none is open."""
 
     time_unix_ms: int
@@ -143,8 +139,7 @@ class BeginTurn:
         checks.check_idempotency(self.idempotency)
 
 
-@dataclass(frozen=True, slots=True)
-class EndTurn:
+class EndTurn(msgspec.Struct, frozen=True):
     """End the open turn. `turn` is the seq at which it began."""
 
     time_unix_ms: int
@@ -206,8 +201,7 @@ class StepRecord(NamedTuple):
     ended_unix_ms: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class TurnRecord:
+class TurnRecord(msgspec.Struct, frozen=True):
     """A turn, identified by the seq at which it began. `ended_seq` is 0 if it is open or was abandoned."""
 
     begun_seq: int
@@ -234,8 +228,7 @@ class StepResult(msgspec.Struct, frozen=True):
     is_progress: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class TurnResult:
+class TurnResult(msgspec.Struct, frozen=True):
     """The turn that began at seq `turn` has begun or ended with the mutation at `seq`."""
 
     position: int

@@ -9,8 +9,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import AlreadyExists, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, limits
@@ -32,8 +33,7 @@ class ContextCursor(NamedTuple):
     cursor: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class TakeTeamCheckpoint:
+class TakeTeamCheckpoint(Struct, frozen=True):
     """Take a checkpoint of several agents at the present end of their logs.
 
     Attributes:
@@ -65,8 +65,7 @@ class TakeTeamCheckpoint:
         _check_contexts(self.contexts)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteTeamCheckpoint:
+class DeleteTeamCheckpoint(Struct, frozen=True):
     """Delete a team checkpoint. `taken` is its position; 0 accepts any checkpoint of this name."""
 
     time_unix_ms: int
@@ -122,8 +121,7 @@ class TeamMember(NamedTuple):
     state_digest: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class TeamCheckpointRecord:
+class TeamCheckpointRecord(Struct, frozen=True):
     """A team checkpoint.
 
     Attributes:
@@ -145,15 +143,13 @@ class TeamCheckpointRecord:
     contexts: tuple[ContextCursor, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class TeamCheckpointResult:
+class TeamCheckpointResult(Struct, frozen=True):
     position: int
     record: TeamCheckpointRecord
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class TeamCheckpointDeleteResult:
+class TeamCheckpointDeleteResult(Struct, frozen=True):
     position: int
     replayed: bool = False
 

@@ -22,8 +22,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, payloads, run_writes, schemas
@@ -58,8 +60,7 @@ class Part(NamedTuple):
     head: bytes | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Transact:
+class Transact(Struct, frozen=True):
     """Append to several logs of one namespace, all or none. `schemas`, `for_run` and `keeps_key` are as in `Append`.
 
     Attributes:
@@ -93,8 +94,7 @@ class Transact:
         checks.check_targets([part.target for part in self.parts], namespace)
 
 
-@dataclass(frozen=True, slots=True)
-class TransactionResult:
+class TransactionResult(Struct, frozen=True):
     """The results of all parts, in the order of the request; the position is that of the last mutation.
 
     A part without mutations has only the seq that it expected. When a retry finds that a log was deleted or compacted,

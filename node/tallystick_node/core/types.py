@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import Struct
 
 from tallystick.errors import Reason
 from tallystick_node.core.editable_state import EMPTY_SIZE_BYTES
@@ -91,8 +92,7 @@ class Idempotency(NamedTuple):
     fingerprint: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Refusal:
+class Refusal(Struct, frozen=True):
     """The error that a refused command returns; the fields are those of `tallystick.errors.Refused`."""
 
     reason: Reason

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import lru_cache
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError, Message
+from msgspec.structs import replace
 
 from tallystick._model.fields import Fields, Rule
 from tallystick.log.v1 import log_pb2

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any, Final, cast
 
 from tallystick_node.core.access import SetAccess

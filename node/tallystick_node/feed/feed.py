@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Compacted, Invalid, Overloaded, Reason, Unavailable
 from tallystick_node.core.access import AccessEvent
@@ -53,8 +54,7 @@ _SCAN_AGAIN: Final = 0
 """The new events are unknown: the watcher continues at its own cursor."""
 
 
-@dataclass(frozen=True, slots=True)
-class EventFilter:
+class EventFilter(Struct, frozen=True):
     """Selects the events of one agent, of agents with a name prefix, or of an entire namespace.
 
     Attributes:

@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from typing import Literal
+
+from msgspec import Struct
 
 Job = Literal["check", "retention", "payloads"]
 
 
-@dataclass(slots=True)
-class Tick:
+class Tick(Struct):
     """The callback of such a timer.
 
     Attributes:

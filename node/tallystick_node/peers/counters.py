@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 
 class Refusal(enum.StrEnum):
@@ -31,8 +32,7 @@ class Refusal(enum.StrEnum):
     STOPPING = "stopping"
 
 
-@dataclass(slots=True)
-class IncomingCounters:
+class IncomingCounters(Struct):
     """Counters of all incoming streams."""
 
     accepted: int = 0
@@ -41,8 +41,7 @@ class IncomingCounters:
     refused: Counter[Refusal] = field(default_factory=Counter)
 
 
-@dataclass(slots=True)
-class SnapshotCounters:
+class SnapshotCounters(Struct):
     """Counters of the snapshots that other nodes requested."""
 
     begun: int = 0
@@ -51,8 +50,7 @@ class SnapshotCounters:
     refused: Counter[Refusal] = field(default_factory=Counter)
 
 
-@dataclass(slots=True)
-class LinkCounters:
+class LinkCounters(Struct):
     """Counters of the outgoing link to one peer."""
 
     connects: int = 0

@@ -13,11 +13,11 @@ import logging
 import random
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple, cast
 
 import grpc
+from msgspec import Struct
 
 from tallystick._encryption.pem import load_pem, read_pem
 from tallystick._rpc.channels import ReplaceableChannel
@@ -74,8 +74,7 @@ class TCPCredentials(NamedTuple):
     client: ssl.SSLContext
 
 
-@dataclass(slots=True)
-class PeerCredentials:
+class PeerCredentials(Struct):
     """Certificates for both directions. Without `tcp`, messages go over gRPC only."""
 
     server: grpc.ServerCredentials

@@ -16,8 +16,10 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.consensus.members import Members
@@ -36,8 +38,7 @@ def replace_command(node_id: str) -> str:
     return f"tallystick member replace {node_id}"
 
 
-@dataclass(frozen=True, slots=True)
-class MemberLog:
+class MemberLog(Struct, frozen=True):
     """Last known log of a member.
 
     Attributes:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NoReturn, cast
 from urllib.parse import unquote
@@ -22,6 +21,7 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.message import DecodeError
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
+from msgspec import Struct
 
 from tallystick.errors import ERROR_DOMAIN, Reason
 from tallystick_node.peers.counters import Refusal
@@ -57,8 +57,7 @@ _ROWS: Final[Mapping[Refusal, tuple[grpc.StatusCode, Reason]]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class PeerRefusedError:
+class PeerRefusedError(Struct, frozen=True):
     """A refused or ended stream, with a sentence for people."""
 
     refusal: Refusal

@@ -14,11 +14,11 @@ import contextlib
 import logging
 import sqlite3
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import orjson
+from msgspec import Struct
 
 from tallystick_node.config.key_settings import tls_needed
 from tallystick_node.config.values import NodeConfig
@@ -63,8 +63,7 @@ _SQLITE: Final = (3, 37, 0)
 _NUMBERS: Final = ([1e16, 1e-5, 1e-7, 0.1, 5e-324], b"[1e+16,0.00001,1e-7,0.1,5e-324]")
 
 
-@dataclass(frozen=True, slots=True)
-class Encryption:
+class Encryption(Struct, frozen=True):
     """Result of `prepare_encryption`. The default is that of a node without a master key.
 
     Attributes:

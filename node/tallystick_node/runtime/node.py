@@ -11,7 +11,7 @@ import contextlib
 import logging
 import math
 from collections.abc import AsyncIterator
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn

@@ -15,9 +15,10 @@ import asyncio
 import heapq
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick.errors import TallystickError
 from tallystick_node.core.leases import ExpireLease, LeaseRecord
@@ -51,8 +52,7 @@ _SPARE_HEAP_ENTRIES: Final = 1000
 """Number of outdated heap entries allowed in addition to one per lease."""
 
 
-@dataclass(slots=True)
-class _Timer:
+class _Timer(Struct):
     """A held lease and the time at which it expires."""
 
     epoch: int

@@ -10,8 +10,9 @@ import contextlib
 import enum
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence, Sized
-from dataclasses import dataclass
 from typing import Final, cast
+
+from msgspec import Struct
 
 from tallystick.errors import (
     Compacted,
@@ -74,8 +75,7 @@ class Consistency(enum.Enum):
     LOCAL = enum.auto()
 
 
-@dataclass(frozen=True, slots=True)
-class ReadOptions:
+class ReadOptions(Struct, frozen=True):
     """Consistency and time limit of a read.
 
     Attributes:

@@ -12,10 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from functools import partial
 from itertools import groupby, takewhile
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from tallystick.errors import Invalid, Overloaded, Reason, Refused
 from tallystick.v1 import state_pb2
@@ -54,8 +56,7 @@ class RequestedAppend(NamedTuple):
     key: str
 
 
-@dataclass(slots=True)
-class _ExpectedState:
+class _ExpectedState(Struct):
     """The expected state of a log, after the appends that were validated so far."""
 
     log: LogRecord

@@ -12,9 +12,10 @@ from __future__ import annotations
 import errno
 import random
 import struct
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.files import AppendFile, FileSystem, RealFiles
@@ -34,8 +35,7 @@ _MARK_LOST: Final = 0.5
 _FRAME_HEADER: Final = struct.Struct(">II8sII")
 
 
-@dataclass
-class _File:
+class _File(Struct):
     data: bytearray
     synced_bytes: int = 0
     settled_bytes: int = 0
@@ -237,8 +237,7 @@ class SimDisk:
         return self._journal if folder.name == JOURNAL_FOLDER else self._scratch
 
 
-@dataclass(frozen=True, slots=True)
-class _Wal:
+class _Wal(Struct, frozen=True):
     """Frames of the write-ahead log since it last restarted."""
 
     salts: bytes = b""

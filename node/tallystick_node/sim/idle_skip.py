@@ -18,8 +18,9 @@ import asyncio
 import bisect
 import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from dataclasses import dataclass, field
 from typing import Any, Final, cast
+
+from msgspec import Struct, field
 
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import Endpoint
@@ -179,8 +180,7 @@ def _needed_run_s(task: _Periodic, next_s: float, event_s: float) -> float:
     return next_s + last * task.every_s if task.is_reported else math.inf
 
 
-@dataclass(frozen=True, slots=True)
-class _Periodic:
+class _Periodic(Struct, frozen=True):
     """Task that removes old data at long intervals.
 
     Attributes:
@@ -300,8 +300,7 @@ def _finish(planning: Coroutine[Any, None, Plan]) -> Plan:
 _PERIODIC: Final = {"retention": IdleNode.retention, "payloads": IdleNode.payload_collection}
 
 
-@dataclass(slots=True)
-class _SortedTimers:
+class _SortedTimers(Struct):
     """Timers of everything that runs. Those of paused and ended processes have no effect, and are left out.
 
     Attributes:

@@ -20,10 +20,11 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
@@ -49,8 +50,7 @@ class _OtherHistoryError(Exception):
     """A peer's copy lacks events that this node has applied."""
 
 
-@dataclass(frozen=True, slots=True)
-class Parts:
+class Parts(Struct, frozen=True):
     """Parts of the node that `CatchUp` uses and replaces."""
 
     replica: Replica[Outcomes]

@@ -12,11 +12,11 @@ import asyncio
 import importlib.util
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import grpc
+from msgspec import Struct
 
 from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick._util.shield import shield
@@ -50,8 +50,7 @@ class SnapshotError(Exception):
         self.refusal: Final = refusal
 
 
-@dataclass(frozen=True, slots=True)
-class DownloadedSnapshot:
+class DownloadedSnapshot(Struct, frozen=True):
     """A downloaded state: entry `index` of `term` is the last one applied. `key` is None if the file is plain."""
 
     index: int
@@ -60,8 +59,7 @@ class DownloadedSnapshot:
     key: FileKey | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotTimeouts:
+class SnapshotTimeouts(Struct, frozen=True):
     """Timeouts for the first part, for which the peer has to copy its state, and for each further part."""
 
     copy_s: float = SNAPSHOT_COPY_S + SNAPSHOT_STALL_S

@@ -6,8 +6,9 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from tallystick._util.shield import shield
 from tallystick_node.storage.encryption.data_keys import FileKey
@@ -19,8 +20,7 @@ from tallystick_node.storage.state.install import EXPORT_PREFIX
 from tallystick_node.versions import NEWEST_VERSION, Since
 
 
-@dataclass(frozen=True, slots=True)
-class StateCopy:
+class StateCopy(Struct, frozen=True):
     """A copy of the state in a file that does not change. Entry `index` of `term` is the last one applied.
 
     `key` opens this file and no other; it is None if the file is plain.

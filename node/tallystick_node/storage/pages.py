@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 AFTER_ANY_NAME: Final = "\x7f"
 """Sorts after every character that a name may contain."""
@@ -39,8 +40,7 @@ class NameRange(NamedTuple):
 ALL_NAMES: Final = NameRange()
 
 
-@dataclass(frozen=True, slots=True)
-class Page[ItemT]:
+class Page[ItemT](Struct, frozen=True):
     """Some items in order. `more` is True if further items follow."""
 
     items: list[ItemT]

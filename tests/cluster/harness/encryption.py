@@ -15,7 +15,8 @@ import ssl
 import subprocess
 import sys
 from contextlib import closing
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from click.testing import CliRunner

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from hypothesis import given, settings

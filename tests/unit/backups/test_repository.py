@@ -6,7 +6,7 @@ import base64
 import hashlib
 import os
 from collections.abc import Iterator
-from dataclasses import replace
+from copy import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any

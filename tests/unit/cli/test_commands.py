@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import io
 import json
 import os
@@ -14,6 +13,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from copy import replace
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -173,7 +173,7 @@ async def test_status_tells_learners_from_voters_and_shows_every_alarm() -> None
 
 
 def test_status_in_80_columns_has_every_value_in_one_piece() -> None:
-    busy = dataclasses.replace(
+    busy = replace(
         status_of("a", Role.LEADER), commit_index=12345678, applied_index=12345678, disk_free_bytes=500 << 30
     )
     found = [EndpointStatus("10.200.0.11:7420", busy), EndpointStatus("10.200.0.12:7420")]
@@ -201,7 +201,7 @@ def test_status_shows_the_version_that_the_cluster_uses() -> None:
 
 @pytest.mark.parametrize(("learners", "is_new"), [((), True), (("a",), False)], ids=["a voter", "a joining node"])
 def test_status_of_a_cluster_that_has_not_formed_has_no_version(learners: tuple[str, ...], is_new: bool) -> None:
-    empty = dataclasses.replace(status_of("a", Role.FOLLOWER, learners=learners), term=0)
+    empty = replace(status_of("a", Role.FOLLOWER, learners=learners), term=0)
     out = io.StringIO()
     Console(file=out, width=200).print(view([EndpointStatus("a:1", empty), EndpointStatus("b:1")]))
     assert ("has not formed" in out.getvalue(), "peer version" in out.getvalue()) == (is_new, not is_new)
@@ -209,8 +209,8 @@ def test_status_of_a_cluster_that_has_not_formed_has_no_version(learners: tuple[
 
 def test_status_shows_documents_and_what_wants_a_look() -> None:
     held = tallystick.ContextsStatus(is_up=True, documents=7, loaded=2, subscribers=1, worker_restarts=0, set_aside=0)
-    kinds = [None, held, dataclasses.replace(held, set_aside=3), dataclasses.replace(held, is_up=False)]
-    found = [dataclasses.replace(status_of("a", Role.LEADER), contexts=kind) for kind in kinds]
+    kinds = [None, held, replace(held, set_aside=3), replace(held, is_up=False)]
+    found = [replace(status_of("a", Role.LEADER), contexts=kind) for kind in kinds]
     out = io.StringIO()
     Console(file=out, width=250).print(view([EndpointStatus("a:1", one) for one in found]))
     lines = out.getvalue().splitlines()
@@ -223,7 +223,7 @@ def status_of(
 ) -> tallystick.NodeStatus:
     members = [cluster_pb2.Member(node_id=name, is_learner=name in learners) for name in "abc"]
     shown = node_status(cluster_pb2.StatusResponse(node_id=node_id, term=1, alarms=alarms, members=members))
-    return dataclasses.replace(shown, role=role)
+    return replace(shown, role=role)
 
 
 @pytest.mark.slow
@@ -255,7 +255,7 @@ async def test_status_tells_when_the_nodes_are_not_one_cluster(
     other: tuple[str, str, str], code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = (
-        dataclasses.replace(status_of(node_id, role), cluster_id=cluster_id, leader_id=leader, leader_endpoint=endpoint)
+        replace(status_of(node_id, role), cluster_id=cluster_id, leader_id=leader, leader_endpoint=endpoint)
         for node_id, role, (cluster_id, leader, endpoint) in (
             ("a", Role.LEADER, ("one", "a", "a:1")),
             ("b", Role.FOLLOWER, other),

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from itertools import permutations
 from typing import Final

@@ -6,7 +6,7 @@ pysyncobj's format.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

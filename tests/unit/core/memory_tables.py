@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 from tallystick_node.core import limits

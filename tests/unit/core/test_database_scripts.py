@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

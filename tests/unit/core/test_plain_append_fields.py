@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import ast
-import dataclasses
 import inspect
 
 import pytest
@@ -17,7 +16,7 @@ from tallystick_node.core.types import LogRecord, Mutation
 
 NODES = [node for each in (logs._is_plain, logs._store_plain) for node in ast.walk(ast.parse(inspect.getsource(each)))]
 
-FIELDS = {"command": {field.name for field in dataclasses.fields(Append)}, "mutation": set(Mutation._fields)}
+FIELDS = {"command": set(Append.__struct_fields__), "mutation": set(Mutation._fields)}
 
 USED_BEFORE = {
     "command": {"target", "idempotency", "expected_seq", "expected_hash", "for_run", "epoch", "schemas", "head"},

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import copy
 import os
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import typing
-from dataclasses import replace
+from copy import replace
 
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core.access import Checked

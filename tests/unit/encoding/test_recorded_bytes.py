@@ -11,7 +11,8 @@ from __future__ import annotations
 import dataclasses
 import os
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
+from itertools import zip_longest
 from pathlib import Path
 
 from tallystick.log.v1 import log_pb2
@@ -230,14 +231,20 @@ def check_recorded(name, lines):
     assert text == (RECORDED / name).read_text()
 
 
+def defaults_of(command):
+    if dataclasses.is_dataclass(command):
+        return {field.name: field.default for field in dataclasses.fields(command)}
+    return dict(zip_longest(reversed(command.__struct_fields__), reversed(command.__struct_defaults__)))
+
+
 def test_every_command_has_a_sample_with_every_field_set():
     sampled = {log_pb2.Command.FromString(encode_command(command)).WhichOneof("body") for command in SAMPLES}
     assert sampled == {field.name for field in log_pb2.Command.DESCRIPTOR.oneofs[0].fields} - {"batch"}
     for command in SAMPLES:
-        for field in dataclasses.fields(command):
-            value = getattr(command, field.name)
-            assert value, (command, field.name)
-            assert value != field.default, (command, field.name)
+        for name, default in defaults_of(command).items():
+            value = getattr(command, name)
+            assert value, (command, name)
+            assert value != default, (command, name)
 
 
 def test_commands_have_the_recorded_bytes():

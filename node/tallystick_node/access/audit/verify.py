@@ -10,10 +10,11 @@ import codecs
 import contextlib
 import filecmp
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
 from io import BufferedReader, TextIOWrapper
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from msgspec import Struct, field
 
 from tallystick_node.access.audit import limits
 from tallystick_node.access.audit.files import file_name, numbered_files
@@ -37,8 +38,7 @@ class Problem(NamedTuple):
     message: str
 
 
-@dataclass(slots=True)
-class Report:
+class Report(Struct):
     """Result of `verify_log`.
 
     Attributes:

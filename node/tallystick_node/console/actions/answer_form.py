@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from dataclasses import dataclass
 from datetime import datetime, time
 from functools import partial
 from typing import Any, Final, cast
 
 from jsonschema_rs import Draft202012Validator, RegexOptions
+from msgspec import Struct
 
 from tallystick import JSON
 from tallystick.history.diff import same
@@ -36,8 +36,7 @@ class Kind(enum.Enum):
     JSON = enum.auto()
 
 
-@dataclass(frozen=True, slots=True)
-class _Form:
+class _Form(Struct, frozen=True):
     kind: Kind
     choices: tuple[JSON, ...] = ()
 

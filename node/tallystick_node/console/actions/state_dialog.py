@@ -6,10 +6,11 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
 from functools import partial
 from typing import Final, Literal, cast
 
+from msgspec import Struct
 from nicegui import ui
 
 from tallystick import (
@@ -189,8 +190,7 @@ def _draw_conflicts(conflicts: Sequence[MergeConflict]) -> None:
 # `Agent.edit` and `History.revert` are not used, since they plan again by themselves when the log has moved.
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
+class Plan(Struct, frozen=True):
     """Changes of the state at `seq`. If `is_open`, the person has not resolved the conflicts, and there are no changes.
 
     In a conflict, `ours` is the stored value and `theirs` the person's.

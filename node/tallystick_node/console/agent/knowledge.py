@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick import Agent, ChangeKind, Client, Cursor, Denied, Invalid, Observed, ObservedContext, ObservedLog
 from tallystick.contexts import StoredContext
@@ -117,8 +119,7 @@ def _bound(known: _Knowledge, point: Point) -> str:
 # The logs and contexts that had been read at a point of a log, and whether they have changed since.
 
 
-@dataclass(frozen=True, slots=True)
-class _Read:
+class _Read(Struct, frozen=True):
     """A log or context that `actor` had read before the mutation or checkpoint at `seq`."""
 
     source: _Source
@@ -126,8 +127,7 @@ class _Read:
     seq: int
 
 
-@dataclass(slots=True)
-class _Knowledge:
+class _Knowledge(Struct):
     """The reads up to a point, newest first.
 
     Attributes:
@@ -153,8 +153,7 @@ class _Knowledge:
                 self.reads[key] = _Read(source, actor, seq)
 
 
-@dataclass(frozen=True, slots=True)
-class SourceChange:
+class SourceChange(Struct, frozen=True):
     """The change of a source since it was read: None if there is none. A log ends at `seq` now.
 
     Attributes:
@@ -214,8 +213,7 @@ async def read_changes(client: Client, sources: list[_Source]) -> dict[_Key, Sou
 # The update up to which a context had been read, in the numbers of the node that answers now.
 
 
-@dataclass(frozen=True, slots=True)
-class _ReadUpTo:
+class _ReadUpTo(Struct, frozen=True):
     """A reader had all updates of a context up to `number`, and perhaps some later ones.
 
     Attributes:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from copy import replace
 from datetime import UTC, datetime
 from functools import partial
+
+from msgspec import Struct
 
 from tallystick import Agent, Checkpoint, LeaseChange, NotFound, StepStatus, TimelineStep
 from tallystick._model.step_names import is_error, readable_name, run_step_of
@@ -206,8 +208,7 @@ async def branch_rows(visit: Visit, head: Head) -> Listing:
     return rows, ""
 
 
-@dataclass(frozen=True, slots=True)
-class _Attempts:
+class _Attempts(Struct, frozen=True):
     """Attempts at steps: those that wait for a result (`open`) first, then the newest.
 
     Attributes:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick import Agent, BranchInfo, DecidedMutation, LeaseInfo, NotFound, Reason
 from tallystick_node.console import limits
@@ -14,8 +15,7 @@ _FIRST_CHUNK: Final = 8
 _LARGEST_CHUNK: Final = 500
 
 
-@dataclass(frozen=True, slots=True)
-class Head:
+class Head(Struct, frozen=True):
     """The extent of a log. It changes with each event of the agent, but not if a checkpoint is deleted or pinned.
 
     Attributes:

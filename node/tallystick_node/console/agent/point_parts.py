@@ -6,9 +6,10 @@ import asyncio
 import itertools
 from collections.abc import Callable
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from copy import replace
 from functools import partial
 
+from msgspec import Struct
 from nicegui import ui
 
 from tallystick import JSON, Agent, DecidedMutation, Operation, OperationKind, split_pointer
@@ -210,8 +211,7 @@ class WritersPart:
 # The last mutation that wrote each member of an object or list in a state.
 
 
-@dataclass(frozen=True, slots=True)
-class Writers:
+class Writers(Struct, frozen=True):
     """The members of the part at `path`, by key or index, and their last writers.
 
     Attributes:

@@ -6,9 +6,10 @@ import contextlib
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import ClassVar, Final
+
+from msgspec import Struct
 
 from tallystick import Agent, Invalid, NotFound, Reason
 from tallystick_node.console.agent.log_reads import Head
@@ -20,8 +21,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9._:/@-]{1,200}")
 _WHOLE_SECOND: Final = re.compile(r":[0-9]{1,2}:[0-9]{2}(?![.,0-9])")
 
 
-@dataclass(frozen=True, slots=True)
-class Selection:
+class Selection(Struct, frozen=True):
     """The points that a person chose.
 
     Attributes:
@@ -49,8 +49,7 @@ class Selection:
         return {"seq": self.seq, "base": self.base, "base_branch": self.base_branch}
 
 
-@dataclass(frozen=True, slots=True)
-class Zoom:
+class Zoom(Struct, frozen=True):
     """The seqs from `first` to `last`, which the timeline shows."""
 
     NARROWEST: ClassVar[int] = 4

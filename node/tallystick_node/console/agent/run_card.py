@@ -6,7 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 

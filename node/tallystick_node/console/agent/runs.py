@@ -6,9 +6,11 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
 from datetime import datetime
 from typing import Final, NamedTuple
+
+from msgspec import Struct, field
 
 from tallystick import (
     Agent,
@@ -55,8 +57,7 @@ _RECORDED: Final = frozenset(
 """The labels of a workflow's own calls of the store. Only the log shows them."""
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
+class Run(Struct, frozen=True):
     """A run of a workflow, a plain run, or the steps outside all runs.
 
     Attributes:
@@ -81,8 +82,7 @@ class Run:
     named: tuple[TimelineStep, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Doing:
+class Doing(Struct, frozen=True):
     """The status of an agent with a sentence about it, and its runs, the newest first.
 
     Attributes:
@@ -276,8 +276,7 @@ def is_shown(name: str) -> bool:
     return parts is None or not (is_bookkeeping(name) or parts.label in _RECORDED or not parts.label)
 
 
-@dataclass(frozen=True, slots=True)
-class Steps:
+class Steps(Struct, frozen=True):
     """The newest steps of a run, each as its attempts, in the order in which they began.
 
     Attributes:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Hashable
-from dataclasses import dataclass, replace
+from copy import replace
 
+from msgspec import Struct
 from nicegui import ui
 
 from tallystick import JSON, DecidedMutation, Question
@@ -17,8 +18,7 @@ from tallystick_node.console.agent.runs import Doing
 from tallystick_node.console.view import Job, View
 
 
-@dataclass(frozen=True, slots=True)
-class Point:
+class Point(Struct, frozen=True):
     """The selected point. The oldest state that is kept has no mutation."""
 
     seq: int

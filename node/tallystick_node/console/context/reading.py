@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from tallystick import JSON, Consistency, Unavailable
 from tallystick.contexts import ContextMeasure, Edit, Overlap, RootContent, StoredContext
 from tallystick_node.console import limits
@@ -26,8 +28,7 @@ class Renumbered(Unavailable):
     advice = "Choose from the history again."
 
 
-@dataclass(frozen=True, slots=True)
-class Numbering:
+class Numbering(Struct, frozen=True):
     """The update log that numbers refer to."""
 
     guid: bytes

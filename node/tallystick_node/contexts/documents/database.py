@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.documents.sql_schema import FORMAT, UPGRADE, open_sql
@@ -28,8 +29,7 @@ class RowDamagedError(Exception):
     """A row does not match its checksum: the document must be fetched from another node."""
 
 
-@dataclass(slots=True)
-class DocumentRow:
+class DocumentRow(Struct):
     """A row of `documents`."""
 
     life: int

@@ -8,8 +8,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick.errors import Invalid, QuotaExceeded, Reason
 from tallystick.v1 import context_pb2
@@ -26,16 +27,14 @@ def _nothing() -> None:
     """Default for `on_deleted`: do nothing."""
 
 
-@dataclass(slots=True)
-class _Held:
+class _Held(Struct):
     state: context_pb2.PresenceState
     received_s: float
     is_local: bool
     owner: object
 
 
-@dataclass(slots=True)
-class _Document:
+class _Document(Struct):
     states: dict[int, _Held] = field(default_factory=dict)
     listeners: dict[PresenceListener, Callable[[], None]] = field(default_factory=dict)
 

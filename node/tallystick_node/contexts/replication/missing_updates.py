@@ -11,7 +11,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import (
@@ -26,8 +27,7 @@ class TooManyMissingError(Exception):
     """The table of documents with missing edits is full."""
 
 
-@dataclass(slots=True)
-class _MissingUpdate:
+class _MissingUpdate(Struct):
     failed: int
     """Highest number that could not be merged; 0 if a diff is wanted for another reason."""
     due_s: float

@@ -17,7 +17,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2
@@ -32,8 +33,7 @@ from tallystick_node.contexts.replication.limits import (
 )
 
 
-@dataclass(slots=True)
-class _Unacked:
+class _Unacked(Struct):
     """Numbers of a document that were sent and not acknowledged; 0 if none.
 
     `pushed` was sent as an edit, `sent` as an edit or diff, and `offered` as an announcement.

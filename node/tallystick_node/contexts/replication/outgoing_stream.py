@@ -13,12 +13,12 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import grpc
 from google.protobuf.message import DecodeError
+from msgspec import Struct
 
 from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick.errors import TallystickError
@@ -53,8 +53,7 @@ _READS_ACKS: Final = ContextFrame(reads_acks=True).SerializeToString()
 """Sets that field in the serialized frame that it is appended to."""
 
 
-@dataclass(slots=True)
-class ContextLinkCounters:
+class ContextLinkCounters(Struct):
     """Counts of the outgoing stream to one peer."""
 
     connects: int = 0
@@ -67,8 +66,7 @@ class ContextLinkCounters:
     behind: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class LinkDependencies:
+class LinkDependencies(Struct, frozen=True):
     """Objects that all links of a node share.
 
     Attributes:

@@ -15,8 +15,9 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick.errors import Overloaded, Reason, Refused, TallystickError, Unavailable
 from tallystick.peer.v1 import peer_pb2
@@ -47,8 +48,7 @@ _LOOK_EVERY_S: Final = 0.25
 _LATER: Final = frozenset({Reason.WORKER_DOWN, Reason.OVERLOADED, Reason.DISK_FULL})
 
 
-@dataclass(slots=True)
-class ReceiverCounters:
+class ReceiverCounters(Struct):
     """Counts of all incoming streams of edits."""
 
     pushes: int = 0
@@ -62,8 +62,7 @@ class ReceiverCounters:
     """Documents that were unreadable here and are fetched again."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReceiverDependencies:
+class ReceiverDependencies(Struct, frozen=True):
     """Objects that all incoming streams of a node share.
 
     Attributes:
@@ -83,8 +82,7 @@ class ReceiverDependencies:
     counters: ReceiverCounters = field(default_factory=ReceiverCounters)
 
 
-@dataclass(slots=True)
-class _Staged:
+class _Staged(Struct):
     """Diff of which only some parts have arrived. The handle is -1 if the upload failed."""
 
     handle: int

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.limits import TURN_DOCUMENTS, TURN_S, TURN_WAIT_S
 
 
-@dataclass(slots=True)
-class _Turn:
+class _Turn(Struct):
     token: bytes = b""
     holder: str = ""
     """The client that may replace this turn, which is none once its edit is on the way."""

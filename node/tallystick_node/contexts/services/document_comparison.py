@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.ids import ContextId
@@ -26,8 +27,7 @@ LISTS_AT_ONCE: Final = 16
 """Ranges in one request for documents."""
 
 
-@dataclass(frozen=True, slots=True)
-class Difference:
+class Difference(Struct, frozen=True):
     """Document in which two nodes differ, with both digests. An empty digest means that the node does not have it."""
 
     document: ContextId

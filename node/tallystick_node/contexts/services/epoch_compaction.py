@@ -20,8 +20,10 @@ import contextlib
 import logging
 import re
 from collections.abc import AsyncGenerator, Callable
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Final, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, QuotaExceeded, Reason, TallystickError, Unavailable
@@ -63,8 +65,7 @@ class Documents(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class Compacted:
+class Compacted(Struct, frozen=True):
     """Result of a compaction: the record with its new epoch, and both sizes."""
 
     record: ContextRecord

@@ -11,9 +11,10 @@ from __future__ import annotations
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Invalid, NotFound, Reason, Refused
 from tallystick_node.contexts import limits
@@ -69,8 +70,7 @@ class ContextListener(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class NewVersion:
+class NewVersion(Struct, frozen=True):
     """Version to be saved; see `SaveVersion`. `content` is compressed."""
 
     name: str

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from tallystick.errors import Conflict, QuotaExceeded, Reason
 from tallystick_node.contexts.limits import CONNECTION_DOCUMENTS
@@ -44,8 +45,7 @@ class Connections:
                 del self._open[peer]
 
 
-@dataclass(eq=False, slots=True)
-class WriterStream:
+class WriterStream(Struct, eq=False):
     """Sync stream that uses writer ids.
 
     Attributes:

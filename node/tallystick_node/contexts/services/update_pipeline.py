@@ -16,8 +16,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Unavailable, error_for
 from tallystick.v1 import context_pb2, state_pb2
@@ -81,8 +82,7 @@ OWNER_S: Final = 5.0
 """Timeout of asking a majority for the owner of a writer id, or for the schema."""
 
 
-@dataclass(frozen=True, slots=True)
-class StreamDependencies:
+class StreamDependencies(Struct, frozen=True):
     """Objects that all streams share.
 
     Attributes:
@@ -96,8 +96,7 @@ class StreamDependencies:
     is_exact: Callable[[], bool]
 
 
-@dataclass(slots=True)
-class _Update:
+class _Update(Struct):
     """Update in progress. `cursor` is that of this node's document after the merge."""
 
     message: context_pb2.SyncUpdate

@@ -16,8 +16,9 @@ import asyncio
 import itertools
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick.errors import TallystickError
 from tallystick.peer.v1 import peer_pb2
@@ -49,8 +50,7 @@ NOTHING: Final = bytes(16)
 type _Differing = tuple[ContextRecord, Difference]
 
 
-@dataclass
-class VerificationResult:
+class VerificationResult(Struct):
     """Result of a check. `different` has at most `DIFFERENT_REPORTED` contexts."""
 
     nodes: list[context_pb2.NodeDigest] = field(default_factory=list)

@@ -18,8 +18,9 @@ import enum
 import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Final, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
 from tallystick.peer.v1.peer_pb2 import ContextId
@@ -129,8 +130,7 @@ class Kind(enum.Enum):
     DOCUMENT = "document"
 
 
-@dataclass(frozen=True, slots=True)
-class CrashCause:
+class CrashCause(Struct, frozen=True):
     """Update, request or document that crashed the worker."""
 
     kind: Kind
@@ -139,8 +139,7 @@ class CrashCause:
     request: Request
 
 
-@dataclass(slots=True)
-class _Suspicion:
+class _Suspicion(Struct):
     document: ContextId
     left: int
     needs_probe: bool = True

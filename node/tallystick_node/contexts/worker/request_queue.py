@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick.errors import Overloaded, TallystickError
 from tallystick.worker.v1.worker_pb2 import Request, Response
@@ -27,8 +28,7 @@ class UnexpectedResponseError(Exception):
     """The worker answered a request that is not running."""
 
 
-@dataclass(slots=True)
-class _Job:
+class _Job(Struct):
     request: Request
     size_bytes: int
     answer: asyncio.Future[Response] | None

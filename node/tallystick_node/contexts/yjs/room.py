@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass
 from typing import Final, Protocol
+
+from msgspec import Struct
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
 from tallystick.v1 import context_pb2
@@ -28,15 +29,13 @@ from tallystick_node.contexts.yjs.messages import AwarenessState
 from tallystick_node.core.contexts import ContextRecord
 
 
-@dataclass(frozen=True, slots=True)
-class RemoteEdit:
+class RemoteEdit(Struct, frozen=True):
     """Edit of another client, as an update."""
 
     update: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class PresenceChange:
+class PresenceChange(Struct, frozen=True):
     """Changed presence of other clients."""
 
     states: Sequence[AwarenessState]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
+from msgspec import Struct
 
 from tallystick_node.core import limits
 from tallystick_node.core.types import Applied
@@ -53,8 +53,7 @@ class Condition(NamedTuple):
         return Source(namespace, self.name, self.branch)
 
 
-@dataclass(frozen=True, slots=True)
-class WakeRuns:
+class WakeRuns(Struct, frozen=True):
     """Wake some of the runs that wait for a condition. They compare again, so a late command does no harm.
 
     A condition outlasts the suspension, so that a run which is queued or has lost its worker also learns when it was

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec import Struct
 
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, run_writes, steps
@@ -24,8 +25,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
 
 
-@dataclass(frozen=True, slots=True)
-class SendMessage:
+class SendMessage(Struct, frozen=True):
     """Add a JSON value to an inbox. A retry is recognized by its `key`. With a `run`, only that one can take it."""
 
     time_unix_ms: int
@@ -45,8 +45,7 @@ class SendMessage:
         checks.check_actor(self.actor)
 
 
-@dataclass(frozen=True, slots=True)
-class TakeMessage:
+class TakeMessage(Struct, frozen=True):
     """Take the first message, which has this `number`, and store it as the result of a step in the same entry.
 
     Attributes:

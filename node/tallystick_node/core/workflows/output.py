@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import orjson
+from msgspec import Struct
 
 from tallystick.errors import Compacted
 from tallystick_node.core import checks, limits
@@ -30,8 +30,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
 
 
-@dataclass(frozen=True, slots=True)
-class AddOutput:
+class AddOutput(Struct, frozen=True):
     """Add events to the output of a running run. `batch` counts these commands in an epoch, and identifies a retry.
 
     `read_seq` is a state that the run has read, plus 1. Retention keeps that state while the run is open.

@@ -7,8 +7,9 @@ again. An offer that isn't taken lapses, so a waiter without a worker never hold
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import Struct
 
 from tallystick._model import limit as bounds
 from tallystick.errors import Invalid, QuotaExceeded, Reason
@@ -35,8 +36,7 @@ _STAYING_WAITERS: Final = 8
 """So many waiters at the front keep their workers after a missed turn, since their replay may outlast any offer."""
 
 
-@dataclass(frozen=True, slots=True)
-class AskPermit:
+class AskPermit(Struct, frozen=True):
     """Take a permit or a place in its queue. `AskPermitRequest` in `permit.proto` explains the fields."""
 
     time_unix_ms: int
@@ -68,8 +68,7 @@ class AskPermit:
         check_numbers(units=self.units, period_units=self.period_units, around=max(self.around, default=0))
 
 
-@dataclass(frozen=True, slots=True)
-class ReleasePermit:
+class ReleasePermit(Struct, frozen=True):
     """Give up a permit or a place in a queue, if it still exists."""
 
     time_unix_ms: int
@@ -82,8 +81,7 @@ class ReleasePermit:
         check_numbers(number=self.number)
 
 
-@dataclass(frozen=True, slots=True)
-class SetAwaitedRuns:
+class SetAwaitedRuns(Struct, frozen=True):
     """Store which runs the holder of a permit waits for."""
 
     time_unix_ms: int
@@ -98,8 +96,7 @@ class SetAwaitedRuns:
         checks.check_count("runs", len(self.runs), limits.RUN_CALLS)
 
 
-@dataclass(frozen=True, slots=True)
-class ServeWaiters:
+class ServeWaiters(Struct, frozen=True):
     """Make the grants that a rate allows by now, and let old offers lapse."""
 
     time_unix_ms: int

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec import Struct
 
 from tallystick._rpc.call_limits import RUNS_RENEWED
 from tallystick.errors import Invalid
@@ -16,8 +17,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
 
 
-@dataclass(frozen=True, slots=True)
-class RenewRuns:
+class RenewRuns(Struct, frozen=True):
     """Renew the leases of runs, each with its epoch. `prefix` and `agent` are as in `Work`."""
 
     time_unix_ms: int

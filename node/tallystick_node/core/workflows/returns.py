@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from tallystick_node.core.types import Applied
 from tallystick_node.core.workflows.queues import release
@@ -14,8 +15,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
 
 
-@dataclass(frozen=True, slots=True)
-class ReturnRuns:
+class ReturnRuns(Struct, frozen=True):
     """Queue runs again, each named with its epoch.
 
     One whose lease was renewed stays as it is, because its worker has got it by repeating the claim.

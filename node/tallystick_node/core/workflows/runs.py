@@ -10,10 +10,10 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
+from msgspec import Struct
 
 from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
@@ -77,8 +77,7 @@ class IfBusy(enum.IntEnum):
     REPLACE = 3
 
 
-@dataclass(frozen=True, slots=True)
-class StartRun:
+class StartRun(Struct, frozen=True):
     """Store a run. A retry is recognized by its `id`.
 
     Attributes:
@@ -126,8 +125,7 @@ class StartRun:
         checks.check_actor(self.actor)
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimRuns:
+class ClaimRuns(Struct, frozen=True):
     """Give a worker up to `limit` runs that are ready, each with its agent's lease. `claim` identifies the request.
 
     `max_recoveries` has one number for each of the `workflows`. `ignores_time`: the node doesn't know cluster time, so
@@ -184,8 +182,7 @@ class ClaimRuns:
             budgets.check(budget)
 
 
-@dataclass(frozen=True, slots=True)
-class SuspendRun:
+class SuspendRun(Struct, frozen=True):
     """Release the lease of a run until one of its waits is over. If one is over already, it is due at once.
 
     Attributes:
@@ -221,8 +218,7 @@ class SuspendRun:
         checks.check_actor(self.actor)
 
 
-@dataclass(frozen=True, slots=True)
-class EndRun:
+class EndRun(Struct, frozen=True):
     """End a run and release its lease.
 
     Attributes:
@@ -255,8 +251,7 @@ class EndRun:
             raise Invalid("a run ends as done, failed or cancelled", metadata={"field": "status"})
 
 
-@dataclass(frozen=True, slots=True)
-class CancelRun:
+class CancelRun(Struct, frozen=True):
     """Cancel a run and its children. With `is_forced` they end at once, and their code gets no chance to clean up.
 
     `descendants`: it reaches all open descendants, also planned ones and those of a run that has ended.
@@ -277,8 +272,7 @@ class CancelRun:
         checks.check_actor(self.actor)
 
 
-@dataclass(frozen=True, slots=True)
-class PassOnChanges:
+class PassOnChanges(Struct, frozen=True):
     """Reach the runs that were too many for one command: children of cancelled runs, and waiters of ended ones."""
 
     time_unix_ms: int
@@ -287,8 +281,7 @@ class PassOnChanges:
         """Only a node makes this command."""
 
 
-@dataclass(frozen=True, slots=True)
-class RetryRun:
+class RetryRun(Struct, frozen=True):
     """Queue a failed run again. `retries` is the number that the caller has seen, so a repetition does nothing.
 
     A caller that reads this number again for each repetition identifies its request by `key`.
@@ -307,8 +300,7 @@ class RetryRun:
             check_label("key", self.key)
 
 
-@dataclass(frozen=True, slots=True)
-class ResumeRuns:
+class ResumeRuns(Struct, frozen=True):
     """Let the runs and schedules of a restored store start again."""
 
     time_unix_ms: int
@@ -317,8 +309,7 @@ class ResumeRuns:
         """It has nothing to check."""
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveEndedRuns:
+class RemoveEndedRuns(Struct, frozen=True):
     """Remove some runs that ended and messages that were taken before one time, and some output before another."""
 
     time_unix_ms: int

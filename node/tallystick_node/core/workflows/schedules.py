@@ -8,8 +8,10 @@ attempt undoes no later change, and does not create a deleted or erased agent ag
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from tallystick.errors import QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, limits, run_writes
@@ -25,8 +27,7 @@ _TRACE: Final = b'\n,"trace":'
 """Precedes the trace at the end of a schedule's arguments. No string in JSON has a line break."""
 
 
-@dataclass(frozen=True, slots=True)
-class SetSchedule:
+class SetSchedule(Struct, frozen=True):
     """Create or replace a schedule. `due_unix_ms` is its first time, unless it had the same times before."""
 
     time_unix_ms: int
@@ -53,8 +54,7 @@ class SetSchedule:
         checks.check_bytes("key", self.key.encode(), limits.RUN_LABEL_BYTES)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteSchedule:
+class DeleteSchedule(Struct, frozen=True):
     """Delete a schedule if it exists. The runs that it has started stay."""
 
     time_unix_ms: int
@@ -68,8 +68,7 @@ class DeleteSchedule:
         checks.check_bytes("key", self.key.encode(), limits.RUN_LABEL_BYTES)
 
 
-@dataclass(frozen=True, slots=True)
-class FireSchedule:
+class FireSchedule(Struct, frozen=True):
     """Start the run of a schedule and move it to `next_unix_ms`, unless it is no longer due at `due_unix_ms`.
 
     Attributes:

@@ -14,8 +14,9 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick._util.shield import shield
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
@@ -44,8 +45,7 @@ DECIDE_TIMEOUT_S: Final = 5.0
 _PAGE: Final = 200
 
 
-@dataclass(slots=True)
-class LogRetained:
+class LogRetained(Struct):
     """Result of a run for one log.
 
     Attributes:
@@ -63,8 +63,7 @@ class LogRetained:
     failure: str = ""
 
 
-@dataclass(slots=True)
-class RetentionTotals:
+class RetentionTotals(Struct):
     """Totals of the runs on this node since it started.
 
     Attributes:
@@ -82,16 +81,14 @@ class RetentionTotals:
     failed_unix_ms: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class RunProgress:
+class RunProgress(Struct, frozen=True):
     """Progress of a requested run since the previous response. `more` means that the run continues."""
 
     logs: list[LogRetained] = field(default_factory=list)
     more: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class _RequestedRun:
+class _RequestedRun(Struct, frozen=True):
     """A requested run, and its results that no response has returned yet."""
 
     task: asyncio.Task[None]

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
+from msgspec import Struct
+
 from tallystick._encryption.keys import KEY_BYTES, derive
 from tallystick_node.storage.encryption.errors import (
     KeyringMissingError,
@@ -29,8 +31,7 @@ SALT_BYTES: Final = 16
 type Purpose = Literal["database", "journal", "file"]
 
 
-@dataclass(frozen=True, slots=True)
-class WrappedKey:
+class WrappedKey(Struct, frozen=True):
     """A data key as it is stored.
 
     Attributes:
@@ -124,8 +125,7 @@ class DataKey:
         return FileKey(salt, derive(self.key, purpose, salt))
 
 
-@dataclass(frozen=True, slots=True)
-class DataKeys:
+class DataKeys(Struct, frozen=True):
     """The open data keys of a folder, the oldest first."""
 
     keys: tuple[DataKey, ...]

@@ -9,17 +9,17 @@ import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick._encryption import sqlcipher
 from tallystick_node.storage.encryption.data_keys import DataKeys, FileKey
 from tallystick_node.storage.errors import UnsuitableLibraryError
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Folder:
+class _Folder(Struct, frozen=True, eq=False):
     paths: frozenset[Path]
     data_keys: DataKeys
 

@@ -12,10 +12,12 @@ import contextlib
 import json
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys, WrappedKey
 from tallystick_node.storage.encryption.errors import KeyringMissingError, WrongKeyError
@@ -29,8 +31,7 @@ KEYRING_NAME: Final = "keyring.json"
 OLD_SUFFIX: Final = ".old"
 
 
-@dataclass(frozen=True, slots=True)
-class StoredKeyring:
+class StoredKeyring(Struct, frozen=True):
     """A keyring as it is in its file."""
 
     path: Path
@@ -42,8 +43,7 @@ class StoredKeyring:
         return Keyring(self.keyring_id, DataKeys(tuple(key.open(masters, self.path) for key in self.data_keys)))
 
 
-@dataclass(frozen=True, slots=True)
-class Keyring:
+class Keyring(Struct, frozen=True):
     """An open keyring. In all methods `masters` is the master key, followed by the recovery key if there is one."""
 
     keyring_id: str

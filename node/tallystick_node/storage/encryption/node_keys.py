@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+
+from msgspec import Struct
 
 from tallystick_node.storage.encryption.conversion import has_copy_of_keyring, store_keyring
 from tallystick_node.storage.encryption.database_keys import check_sqlcipher
@@ -17,8 +18,7 @@ from tallystick_node.storage.encryption.keyring import Keyring, StoredKeyring
 from tallystick_node.storage.encryption.master_keys import MasterKey
 
 
-@dataclass(frozen=True, slots=True)
-class MasterKeys:
+class MasterKeys(Struct, frozen=True):
     """The keys that a node's settings name.
 
     Attributes:

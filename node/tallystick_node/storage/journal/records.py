@@ -20,7 +20,6 @@ import os
 import struct
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Final
 
 from msgspec import Struct
@@ -69,24 +68,21 @@ class Entry(Struct, frozen=True, gc=False):
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class HardState:
+class HardState(Struct, frozen=True):
     """Term and vote of a node, which Raft requires to be durable."""
 
     term: int
     voted_for: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class BaseRecord:
+class BaseRecord(Struct, frozen=True):
     """The entry before the first one of a segment. It replaces all entries after it in older segments."""
 
     index: int
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class ResetRecord:
+class ResetRecord(Struct, frozen=True):
     """The entry after which a new journal starts. All older segments are void."""
 
     index: int
@@ -96,8 +92,7 @@ class ResetRecord:
 type Record = Entry | HardState | BaseRecord | ResetRecord
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
+class Header(Struct, frozen=True):
     """The header of a record, after its CRC was checked."""
 
     length: int

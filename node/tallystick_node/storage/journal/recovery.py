@@ -12,9 +12,10 @@ docs/architecture.md lists the tests in their order.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.errors import JournalDamagedError, StorageError
@@ -52,8 +53,7 @@ UNDECIDABLE: Final = "it is unknown whether it was written completely"
 """Damage, or a write that a power failure interrupted. This is very rare, and the node must not guess."""
 
 
-@dataclass(slots=True)
-class RecoveredJournal:
+class RecoveredJournal(Struct):
     """Content of the journal. `void` lists the segments to remove after a reset, oldest first."""
 
     index: EntryIndex

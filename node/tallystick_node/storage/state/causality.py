@@ -17,8 +17,9 @@ import heapq
 import zlib
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import Struct
 
 from tallystick_node.core import checks
 from tallystick_node.core.causality import Observation, Place
@@ -155,8 +156,7 @@ class ObservationEdge(NamedTuple):
     other_seq: int
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
+class Found(Struct, frozen=True):
     """Result of a search.
 
     Attributes:

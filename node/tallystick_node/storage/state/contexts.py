@@ -9,9 +9,10 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Generator, Sequence
 from contextlib import closing
-from dataclasses import astuple
 from itertools import pairwise
 from typing import Final, NamedTuple
+
+from msgspec.structs import astuple
 
 from tallystick_node.core import limits
 from tallystick_node.core.contexts import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent

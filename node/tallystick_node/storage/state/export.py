@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.storage.errors import DatabaseDamagedError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles
@@ -29,8 +30,7 @@ class ExportStoppedError(StorageError):
     """There is no copy, because the database is being closed or replaced. Retry later."""
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotFile:
+class SnapshotFile(Struct, frozen=True):
     """A copy of the state database: index and term of its last applied entry, and the size of the file."""
 
     index: int

@@ -12,10 +12,11 @@ import hashlib
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from tallystick._model.names import QUESTIONS
 from tallystick.errors import NotFound, Reason, Unavailable
@@ -69,8 +70,7 @@ _ATTEMPTS: Final = 2
 __all__ = ["At", "AtCheckpoint", "AtLastTurn", "AtSeq", "AtTime", "Branch", "Head", "StateQueries", "StateRead"]
 
 
-@dataclass(frozen=True, slots=True)
-class _ToRebuild:
+class _ToRebuild(Struct, frozen=True):
     """A state that is not in memory: the result without its `state`, the log's ancestry, and the approximate cost."""
 
     read: StateRead
@@ -86,34 +86,29 @@ class Branch(NamedTuple):
     gone_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class Head:
+class Head(Struct, frozen=True):
     """The end of the log."""
 
 
-@dataclass(frozen=True, slots=True)
-class AtSeq:
+class AtSeq(Struct, frozen=True):
     """The point after the mutation with this sequence number; 0 is before the first."""
 
     seq: int
 
 
-@dataclass(frozen=True, slots=True)
-class AtCheckpoint:
+class AtCheckpoint(Struct, frozen=True):
     """The point of the checkpoint with this name."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class AtTime:
+class AtTime(Struct, frozen=True):
     """The point after the last mutation at or before this time."""
 
     time_unix_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class AtLastTurn:
+class AtLastTurn(Struct, frozen=True):
     """The end of the last completed turn, or the oldest retained point if that is later."""
 
 

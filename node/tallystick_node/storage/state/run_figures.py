@@ -9,11 +9,11 @@ from __future__ import annotations
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator
-from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final
 
 import orjson
+from msgspec import Struct
 
 from tallystick._model.question_names import is_hold
 from tallystick_node.core.workflows import lineage
@@ -30,8 +30,7 @@ _SCHEDULES: Final = "schedules INDEXED BY schedules_due WHERE TRUE"
 _KEPT: Final = "runs INDEXED BY runs_by_workflow WHERE TRUE"
 
 
-@dataclass(slots=True)
-class Backlog:
+class Backlog(Struct):
     """The runs and due schedules of a workflow that only lack a worker. `agent` is that of the oldest."""
 
     ready: int = 0

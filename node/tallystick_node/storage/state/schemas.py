@@ -11,8 +11,9 @@ import hashlib
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
+
+from msgspec import Struct, field
 
 from tallystick.errors import Refused
 from tallystick_node.core import checks, limits, schemas
@@ -78,8 +79,7 @@ _UNPAIRED: Final = {
 """Queries that find rows without their matching row in another table."""
 
 
-@dataclass(slots=True)
-class _Known:
+class _Known(Struct):
     """The schemas of a namespace: the position of the newest, their number, and the newest version of each subject."""
 
     position: int = 0

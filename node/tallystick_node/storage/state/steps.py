@@ -11,7 +11,7 @@ import heapq
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick_node.core import checks, limits

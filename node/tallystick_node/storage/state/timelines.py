@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
 import orjson
+from msgspec import Struct, field
 
 from tallystick_node.core.leases import LeaseChange, LeaseEvent
 from tallystick_node.core.steps import StepRecord
@@ -60,8 +60,7 @@ class Span(NamedTuple):
     limit: int
 
 
-@dataclass(slots=True)
-class Timeline:
+class Timeline(Struct):
     """As `tallystick.Timeline`. The rows have the fields of its values; a change of a lease is a seq and an event."""
 
     first_seq: int

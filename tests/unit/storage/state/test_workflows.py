@@ -7,7 +7,7 @@ import itertools
 import json
 import random
 from contextlib import closing
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -14,11 +14,11 @@ import base64
 import gzip
 import hashlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
 import orjson
+from msgspec import Struct
 
 from tallystick_node.core.json_values import JsonValue, load_json
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
@@ -31,8 +31,7 @@ _PART_CHARS: Final = 200
 _LEVEL: Final = 6
 
 
-@dataclass(frozen=True, slots=True)
-class ArchivePart:
+class ArchivePart(Struct, frozen=True):
     """Content of an archive file.
 
     Attributes:
