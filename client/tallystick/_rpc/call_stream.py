@@ -19,10 +19,10 @@ import asyncio
 import ssl
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
+from msgspec import Struct
 
 from tallystick._model.names import QUESTIONS
 from tallystick._rpc import call_limits as limits
@@ -52,8 +52,7 @@ _SHARED: Final[dict[str, Callable[[Any], bool]]] = {
 Metadata = tuple[tuple[str, str], ...]
 
 
-@dataclass(frozen=True, slots=True)
-class FrameOptions:
+class FrameOptions(Struct, frozen=True):
     """Settings for TCP connections with frames.
 
     Attributes:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick._rpc.calls import Calls
 from tallystick._warnings import WarningCode, warn
@@ -15,8 +16,7 @@ from tallystick.errors import TallystickError
 logger = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class Writer:
+class Writer(Struct):
     """A run of a workflow. `token` is "" once it has ended or was suspended, for the tasks that it leaves behind.
 
     Attributes:

@@ -14,13 +14,13 @@ from __future__ import annotations
 import logging
 import math
 import re
-from dataclasses import dataclass
 from random import Random
 from typing import Final, Protocol
 
 import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
+from msgspec import Struct
 
 from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
 from tallystick._rpc.repeating import AS_IT_IS
@@ -59,8 +59,7 @@ WARN_AFTER_S: Final = 10.0
 _DOUBLINGS: Final = 6  # 20 ms * 2**6 > 1 s
 
 
-@dataclass(slots=True)
-class Failure:
+class Failure(Struct):
     """One failed attempt.
 
     Attributes:

@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from dataclasses import replace
+from copy import replace
 from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path

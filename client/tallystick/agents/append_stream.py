@@ -13,11 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Generator, Sequence
-from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 import grpc
+from msgspec import Struct
 
 from tallystick._model import convert
 from tallystick._model.log import MAIN, Appended, Mutation, Operation
@@ -56,8 +56,7 @@ MAX_WINDOW_BYTES: Final = 16 * 1024 * 1024
 """Size of the unanswered appends of one stream."""
 
 
-@dataclass(slots=True)
-class _Answer:
+class _Answer(Struct):
     future: asyncio.Future[Appended]
     is_asked: bool = False
 

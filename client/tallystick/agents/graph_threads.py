@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import aclosing
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.log import Consistency

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from dataclasses import replace
+from copy import replace
 from datetime import datetime
 from typing import Final
 

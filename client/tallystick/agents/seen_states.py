@@ -6,9 +6,10 @@ An object is compared with the read that returned it. Any other value may be a c
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
+
+from msgspec import Struct
 
 from tallystick._util.caller_thread import running_loop
 from tallystick.causality.read_tracker import caller_thread
@@ -19,8 +20,7 @@ KEPT_STATES: Final = 8
 """This many states are kept for the `Agent` object, and as many for each step, tool, task or thread that uses it."""
 
 
-@dataclass(slots=True)
-class Seen:
+class Seen(Struct):
     """A whole state as a caller has read or saved it.
 
     Attributes:
@@ -37,8 +37,7 @@ class Seen:
     is_in_doubt: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Origin:
+class Origin(Struct, frozen=True):
     """What a value was made from: `seen`, or else one of the `earlier` states."""
 
     seen: Seen | None

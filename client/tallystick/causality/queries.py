@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator
-from dataclasses import replace
+from copy import replace
 
 from tallystick._model import causality as convert
 from tallystick._model.causality import ChangeKind, Changes, Comparison, LogPoint, Observed

@@ -13,9 +13,10 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
+
+from msgspec import Struct
 
 from tallystick._model.causality import Observed, ObservedContext, ObservedLog, observed_message
 from tallystick._model.cursor import Cursor
@@ -43,8 +44,7 @@ Log: TypeAlias = tuple[str, str]
 """An agent's name and a branch."""
 
 
-@dataclass(slots=True)
-class _Seen[WhatT: (ObservedLog, ObservedContext)]:
+class _Seen[WhatT: (ObservedLog, ObservedContext)](Struct):
     """A read with its number. Later reads have higher numbers."""
 
     what: WhatT

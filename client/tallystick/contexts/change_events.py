@@ -9,10 +9,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import cast
 
 import pycrdt
+from msgspec import Struct
 
 from tallystick._model.json import JSON, pointer
 from tallystick.contexts.changes import Change, ChangeKind, plain
@@ -21,8 +21,7 @@ from tallystick.contexts.views.kinds import RESERVED
 from tallystick.contexts.views.root import declare_known_roots, set_all_root_types
 
 
-@dataclass(frozen=True, slots=True)
-class KeyChange:
+class KeyChange(Struct, frozen=True):
     """A changed key of a map. `new` is valid only if `is_set`; `old` is None for a new key."""
 
     is_set: bool
@@ -30,16 +29,14 @@ class KeyChange:
     new: object
 
 
-@dataclass(frozen=True, slots=True)
-class KeysChanged:
+class KeysChanged(Struct, frozen=True):
     """Changed keys of a map. `path` leads from the root to the map."""
 
     path: tuple[str | int, ...]
     keys: Mapping[str, KeyChange]
 
 
-@dataclass(frozen=True, slots=True)
-class SequenceChanged:
+class SequenceChanged(Struct, frozen=True):
     """Change of a list or a text, as steps "retain", "delete" and "insert", in elements or in bytes of UTF-8.
 
     Attributes:
@@ -51,8 +48,7 @@ class SequenceChanged:
     text: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
-class XmlChanged:
+class XmlChanged(Struct, frozen=True):
     """Change inside an outermost XML element, to which `path` leads. `new` is the element's new text."""
 
     path: tuple[str | int, ...]

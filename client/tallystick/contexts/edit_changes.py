@@ -7,11 +7,12 @@ do: keys that were set and deleted, and elements that were inserted and removed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 from functools import partial
 from typing import Any, Final
 
 import pycrdt
+from msgspec import Struct
 
 from tallystick._model.json import JSON, pointer
 from tallystick.contexts.changes import Change, ChangeKind, plain
@@ -32,8 +33,7 @@ type Content = bytearray | list[JSON] | dict[str, JSON]
 """A root: a text as UTF-8, a list, or a map."""
 
 
-@dataclass(frozen=True, slots=True)
-class Step:
+class Step(Struct, frozen=True):
     """The change of one map, list or text.
 
     Attributes:
@@ -50,8 +50,7 @@ class Step:
     is_plain: bool
 
 
-@dataclass(frozen=True, slots=True)
-class EditChanges:
+class EditChanges(Struct, frozen=True):
     """What one update changed: as steps to make again, and as changes to read.
 
     Attributes:

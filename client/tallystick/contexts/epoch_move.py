@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from operator import attrgetter
 from typing import Final, NamedTuple
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
 
 import pycrdt
+from msgspec import Struct
 
 from tallystick.contexts.changes import Change, ChangeKind
 from tallystick.contexts.edit_changes import EditChanges, changes_of_updates, first_id, without_insertions
@@ -19,8 +20,7 @@ from tallystick.contexts.views.kinds import Kind
 from tallystick.errors import Conflict, Reason, TallystickError, error_for
 
 
-@dataclass(frozen=True, slots=True)
-class Replacement:
+class Replacement(Struct, frozen=True):
     """What happens to the outbox when the document is replaced.
 
     Attributes:
@@ -39,8 +39,7 @@ class Replacement:
         return max((edit.row.id for edit in self.edits if edit.error is not None), default=0)
 
 
-@dataclass(slots=True)
-class FullResync:
+class FullResync(Struct):
     """The full document must be fetched.
 
     Attributes:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
+
+from msgspec import Struct
 
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSONLike, decode, encode
@@ -21,8 +22,7 @@ from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.v1 import context_pb2
 
 
-@dataclass(frozen=True, slots=True)
-class ContextFactory:
+class ContextFactory(Struct, frozen=True):
     """Objects and settings that all contexts of a client share."""
 
     calls: ClientCalls

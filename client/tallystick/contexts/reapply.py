@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import pycrdt
+from msgspec import Struct
 
 from tallystick.contexts.edit_changes import (
     SCRATCH,
@@ -45,8 +45,7 @@ _RENUMBERED: Final = "sealed_ids"
 """Keys of the reserved root: the previous generation's state vector, and a mark that late edits keep their writer."""
 
 
-@dataclass(slots=True)
-class PendingEdit:
+class PendingEdit(Struct):
     """A local edit that the new document does not have.
 
     Attributes:

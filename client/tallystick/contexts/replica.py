@@ -16,11 +16,11 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Final, NamedTuple, NoReturn
 
 import pycrdt
+from msgspec import Struct, field
 
 from tallystick._model.json import JSON
 from tallystick._rpc.for_run import record_unchecked
@@ -421,8 +421,7 @@ def too_large(size_bytes: int) -> Invalid:
 # their own, the calling thread counts.
 
 
-@dataclass(slots=True, eq=False)
-class OpenTransaction:
+class OpenTransaction(Struct, eq=False):
     """A local transaction.
 
     Attributes:

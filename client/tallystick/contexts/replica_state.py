@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 
 from tallystick.contexts.changes import Author, Change
 from tallystick.contexts.edit_changes import changes_of_updates, types_of, without_insertions

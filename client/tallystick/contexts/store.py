@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from msgspec import Struct, field
 
 from tallystick.contexts.limits import LOG_BYTES, LOG_UPDATES
 
@@ -26,8 +27,7 @@ class AckLevel(enum.IntEnum):
     QUORUM = 2  # synced to the disks of a majority of voters; also the level of updates from others
 
 
-@dataclass(slots=True)
-class Row:
+class Row(Struct):
     """One update.
 
     Attributes:
@@ -68,8 +68,7 @@ class RefusedRow(NamedTuple):
     may_be_stored: bool
 
 
-@dataclass(slots=True)
-class StoredReplica:
+class StoredReplica(Struct):
     """Content of a store.
 
     Attributes:

@@ -19,9 +19,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, JSONLike, decode, encode
@@ -53,8 +54,7 @@ from tallystick.v1 import context_pb2
 logger: Final = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class DocumentSource:
+class DocumentSource(Struct, frozen=True):
     """The document to open, and how to create it.
 
     Attributes:

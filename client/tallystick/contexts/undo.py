@@ -14,10 +14,10 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final, cast
 
 import pycrdt
+from msgspec import Struct, field
 
 from tallystick.contexts.lib0 import Reader, read_state_vector, write_uint
 from tallystick.contexts.limits import UNDO_STEPS
@@ -33,8 +33,7 @@ _PLAIN: Final = (type(None), bool, int, float, str, bytes, bytearray, list, dict
 type KeyValues = Mapping[str, object]
 
 
-@dataclass(slots=True)
-class Part:
+class Part(Struct):
     """What one transaction of pycrdt changed.
 
     Attributes:

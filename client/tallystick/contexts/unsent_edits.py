@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Final
 
 import pycrdt
+from msgspec import Struct
 
 from tallystick.contexts.limits import (
     GROUP_BYTES,
@@ -32,8 +32,7 @@ MERGE_FROM: Final = 1024
 """Number of waiting edits from which those that a node has stored are merged."""
 
 
-@dataclass(frozen=True, slots=True)
-class EditGroup:
+class EditGroup(Struct, frozen=True):
     """Edits that are sent as one update.
 
     Attributes:

@@ -10,11 +10,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import dataclass
 from os import getpid
 from typing import Final
 
 import pycrdt
+from msgspec import Struct
 
 from tallystick._rpc.calls import Calls
 from tallystick.contexts.lib0 import covers, read_state_vector
@@ -36,8 +36,7 @@ SUSPENDED_S: Final = 5.0
 from a snapshot, whose other copies have the same ids."""
 
 
-@dataclass(frozen=True, slots=True)
-class KeptWriter:
+class KeptWriter(Struct, frozen=True):
     """The writer id of a closed replica.
 
     Attributes:

@@ -5,19 +5,17 @@ The nodes find them, with all merges (`Branches.merge_bases`).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 
-@dataclass(frozen=True, slots=True)
-class BranchPoint:
+class BranchPoint(Struct, frozen=True):
     """The last point that two branches share: after mutation `seq` of `branch`."""
 
     branch: str
     seq: int
 
 
-@dataclass(frozen=True, slots=True)
-class TakenBackMerge:
+class TakenBackMerge(Struct, frozen=True):
     """A merge that a branch made and took back.
 
     Attributes:
@@ -31,8 +29,7 @@ class TakenBackMerge:
     by_other: bool
 
 
-@dataclass(frozen=True, slots=True)
-class MergeBases:
+class MergeBases(Struct, frozen=True):
     """The common points of two branches at which a merge begins.
 
     Attributes:

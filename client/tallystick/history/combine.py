@@ -8,8 +8,10 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick._model.json import JSON
 from tallystick._model.log import MergedBranch, SeqRange, Snapshot
@@ -31,8 +33,7 @@ COUNTED_MUTATIONS: Final = 64_000
 """Maximum number of mutations of one side that are searched for increments. Beyond it, numbers merge as any value."""
 
 
-@dataclass(frozen=True, slots=True)
-class MergeAgain:
+class MergeAgain(Struct, frozen=True):
     """A merge that is made again: the states without and with it, and the numbers that it incremented."""
 
     without: JSON
@@ -40,8 +41,7 @@ class MergeAgain:
     added: dict[Tokens, Number]
 
 
-@dataclass(frozen=True, slots=True)
-class Source:
+class Source(Struct, frozen=True):
     """A change to apply to a log: from the state `base` to the state `theirs`.
 
     Attributes:
@@ -73,8 +73,7 @@ class Source:
     again: tuple[MergeAgain, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Combined:
+class Combined(Struct, frozen=True):
     """The resulting state, the state with only the increments applied, and the increments."""
 
     value: JSON

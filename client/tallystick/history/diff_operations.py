@@ -7,7 +7,7 @@ object or list is written member by member. They must go into one append, which 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Final
 
 from tallystick import ops

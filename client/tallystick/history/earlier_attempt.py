@@ -14,8 +14,10 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, check_text, encode
@@ -35,8 +37,7 @@ WITH_PINNED_KEY: Final = (
 """The advice of an `Undecided` that names a key with a pin."""
 
 
-@dataclass(frozen=True, slots=True)
-class KeyedWrite:
+class KeyedWrite(Struct, frozen=True):
     """The idempotency key of a call, and the id of the mutations that it appends."""
 
     key: str

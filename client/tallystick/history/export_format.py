@@ -21,6 +21,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import Struct
+
 FORMAT: Final = "tallystick-export"
 VERSION: Final = 1
 BASED_VERSION: Final = 2
@@ -51,8 +53,7 @@ type Sign = Callable[[bytes], Signature]
 """A function that signs a message with Ed25519."""
 
 
-@dataclass(frozen=True, slots=True)
-class ExportedCheckpoint:
+class ExportedCheckpoint(Struct, frozen=True):
     """A checkpoint in an export, with the SHA-256 of the state's canonical JSON."""
 
     name: str
@@ -61,8 +62,7 @@ class ExportedCheckpoint:
     hash: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class ExportedBase:
+class ExportedBase(Struct, frozen=True):
     """The point and state after which an export begins, if it does not begin with the first mutation."""
 
     seq: int
@@ -70,8 +70,7 @@ class ExportedBase:
     state: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class ExportEnd:
+class ExportEnd(Struct, frozen=True):
     """The end of an export: number of records, hash of the head, and the signed message with its signature."""
 
     mutations: int

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 from contextlib import aclosing
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.json import JSON, PAYLOAD

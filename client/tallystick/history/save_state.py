@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from tallystick import ops
 from tallystick._model.json import JSON, check_text, decode, encode, pointer, split_pointer
@@ -24,8 +25,7 @@ from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.history.merge import MissingType, Side, merge, merge_apart
 
 
-@dataclass(frozen=True, slots=True)
-class _StateAtSeq:
+class _StateAtSeq(Struct, frozen=True):
     """The state at a seq. `text` is what the caller has saved, if that is all of this state."""
 
     seq: int
@@ -33,8 +33,7 @@ class _StateAtSeq:
     text: bytes | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Base:
+class Base(Struct, frozen=True):
     """The state that the caller has changed, as JSON text, or None if it has read none.
 
     Attributes:

@@ -8,22 +8,21 @@ grouped.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from tallystick._model.log import DecidedMutation
 from tallystick._model.schemas import is_schema_migration
 
 
-@dataclass(frozen=True, slots=True)
-class UndoChange:
+class UndoChange(Struct, frozen=True):
     """A change of the state: the mutations with the seqs `first` to `last`."""
 
     first: int
     last: int
 
 
-@dataclass(frozen=True, slots=True)
-class UndoStack:
+class UndoStack(Struct, frozen=True):
     """The changes that can be undone and redone; the next one is last.
 
     `is_cut`: a mutation reverts one that is older than those searched, and may be an undo of it. More of the log is

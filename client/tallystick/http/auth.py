@@ -9,7 +9,7 @@ import inspect
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
+from copy import replace
 from typing import Final
 
 from starlette.exceptions import HTTPException

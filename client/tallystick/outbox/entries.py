@@ -11,10 +11,12 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Final
 
 import orjson
+from msgspec import Struct
 
 from tallystick._model.json import JSON, decode
 from tallystick._model.log import Mutation
@@ -138,8 +140,7 @@ def report_from(text: bytes) -> ReconcileReport | None:
     return ReconcileReport(fates, branch, base_seq, head_seq)
 
 
-@dataclass(frozen=True, slots=True)
-class Base:
+class Base(Struct, frozen=True):
     """The last known state of the log, which offline entries build on.
 
     `version` is the schema version of the state, also for entries that name none. None: it is unknown, since an older

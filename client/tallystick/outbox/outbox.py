@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol

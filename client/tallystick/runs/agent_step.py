@@ -10,8 +10,10 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Final, Literal, NamedTuple, TypeAlias, cast
+
+from msgspec import Struct
 
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.shaped import decode_result, encode_result
@@ -54,8 +56,7 @@ REMEMBERED_STEPS: Final = 10_000
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class StepPolicy:
+class StepPolicy(Struct, frozen=True):
     """What to do with a step that was started before, and the cause that is recorded.
 
     Attributes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from copy import replace
 
 from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode

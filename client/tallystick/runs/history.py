@@ -8,8 +8,9 @@ from __future__ import annotations
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.identity import IN_LOOP, NOTE, ONCE, OTHERS_STEP, RECEIVE, call_parts, stored_label
@@ -27,8 +28,7 @@ _OF_CALLS: Final = frozenset({ASKED, CUT, FAILURE, OPENED, WAIT})
 """The kinds of notes that have `Call.record`, or a list of those."""
 
 
-@dataclass(slots=True, eq=False)
-class StoredCall:
+class StoredCall(Struct, eq=False):
     """A call that was begun.
 
     Attributes:

@@ -16,10 +16,11 @@ from contextlib import (
     nullcontext,
     suppress,
 )
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
+
+from msgspec import Struct
 
 from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
@@ -87,8 +88,7 @@ _start_locks: Final[WeakValueDictionary[tuple[object, ...], asyncio.Lock]] = Wea
 """A lock for each client and log. It exists only while a call of `run` holds it or waits for it."""
 
 
-@dataclass(slots=True)
-class RunCall:
+class RunCall(Struct):
     """One call of a run's function.
 
     Attributes:

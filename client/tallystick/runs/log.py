@@ -17,8 +17,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, Protocol, cast
+
+from msgspec import Struct
 
 from tallystick._model.json import JSON
 from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
@@ -52,8 +53,7 @@ type Change = Callable[[], Sequence[Operation] | None]
 """Returns the operations on the state that belong to a step, after its effect; None if that did not run."""
 
 
-@dataclass(frozen=True, slots=True)
-class StoredStep:
+class StoredStep(Struct, frozen=True):
     """A step that was begun before.
 
     Attributes:
@@ -75,8 +75,7 @@ class StoredStep:
     effect_key: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class EarlierStep:
+class EarlierStep(Struct, frozen=True):
     """A step that an earlier execution of a run has begun. Its `epoch` is higher for each later execution.
 
     Its `cause` is None if the node is of 0.4.0, or if such a node has compacted its begin away.

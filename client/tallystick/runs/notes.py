@@ -10,9 +10,10 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, cast
+
+from msgspec import Struct
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -89,8 +90,7 @@ _KINDS: Final = {
 }
 
 
-@dataclass(slots=True, eq=False)
-class Note:
+class Note(Struct, eq=False):
     """One note.
 
     Attributes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
+from copy import replace
 from typing import Final
 
 from tallystick._inspection.closures import has_other_closure

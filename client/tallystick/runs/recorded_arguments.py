@@ -20,8 +20,9 @@ import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, cast
+
+from msgspec import Struct
 
 from tallystick._model.digests import DIGEST_CHARS
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, decode, encode
@@ -65,8 +66,7 @@ type Piece = str | list[int]
 """New text, or the start and the end of a part of the earlier one."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Recorded:
+class _Recorded(Struct, frozen=True):
     """The arguments in the event at `seq`, as JSON text.
 
     Attributes:

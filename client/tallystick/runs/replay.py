@@ -28,7 +28,7 @@ import math
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol

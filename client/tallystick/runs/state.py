@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import compress, count
 from operator import is_not, ne
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import orjson
+from msgspec import Struct
 
 from tallystick import ops
 from tallystick._model.conversion import to_json
@@ -117,8 +117,7 @@ def _typed(stored: JSON, types: Types) -> object:
     return value
 
 
-@dataclass(frozen=True, slots=True)
-class _CopiedItems:
+class _CopiedItems(Struct, frozen=True):
     """The items of a long list, or the values of a long object, and a copy of each."""
 
     stored: list[JSON]

@@ -11,9 +11,12 @@ import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from msgspec import Struct
 
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
@@ -368,8 +371,7 @@ class LogHasMovedError(Conflict):
     """A step has not begun, since the event with its arguments would not have got the seq that its cause names."""
 
 
-@dataclass(frozen=True, slots=True)
-class StepExtras:
+class StepExtras(Struct, frozen=True):
     """What a run adds to the requests of a step.
 
     Attributes:
@@ -530,8 +532,7 @@ _EXTRAS: Final[ContextVar[tuple[StepRequests, str, StepExtras] | None]] = Contex
 )
 
 
-@dataclass(frozen=True, slots=True)
-class StepChange:
+class StepChange(Struct, frozen=True):
     """The change of the state that belongs to a step, with the conditions of an append.
 
     Attributes:

@@ -10,8 +10,9 @@ import asyncio
 import inspect
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick._model.log import MAIN, Consistency
 from tallystick._shared.calls import ClientCalls
@@ -36,8 +37,7 @@ MAX_CONCURRENCY: Final = 64
 _PAGE: Final = 200
 
 
-@dataclass(frozen=True, slots=True)
-class _Log:
+class _Log(Struct, frozen=True):
     """A log, and the lowest version that its state can have."""
 
     ref: common_pb2.AgentRef
@@ -48,8 +48,7 @@ class _Log:
         return self.ref.agent if branch == MAIN else f"{self.ref.agent}@{branch}"
 
 
-@dataclass(slots=True)
-class _Count:
+class _Count(Struct):
     migrated: int = 0
     skipped: int = 0
     failed: int = 0

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from tallystick._model.log import Consistency, Snapshot
 from tallystick._model.schemas import Compatibility, Schema, SubjectKind
@@ -14,8 +15,7 @@ from tallystick.schemas.version_cache import has_no_state
 from tallystick.v1 import common_pb2
 
 
-@dataclass(frozen=True, slots=True)
-class StateSchemas:
+class StateSchemas(Struct, frozen=True):
     """All versions of the schemas for states of a namespace."""
 
     versions: tuple[Schema, ...]

@@ -6,7 +6,8 @@ Subjects without a supported version are read and written without migration. The
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from tallystick._model.log import STATE, Mutation

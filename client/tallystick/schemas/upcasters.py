@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import Struct
+
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.schemas import Subject
 from tallystick.errors import Invalid
@@ -87,8 +89,7 @@ def unchanged(subject: str | Subject, *, from_version: int) -> Upcaster:
     return Upcaster(Subject.parse(subject), from_version, None)
 
 
-@dataclass(frozen=True, slots=True)
-class UpcasterChain:
+class UpcasterChain(Struct, frozen=True):
     """The version of a subject that a program supports, and the upcasters from older versions."""
 
     subject: Subject

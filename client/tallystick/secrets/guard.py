@@ -6,7 +6,7 @@ Mutations pass through `mutations` (`ClientCalls.outgoing`), and all other write
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any, Final
 
 from tallystick._model.convert import mutation_message

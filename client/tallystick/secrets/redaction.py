@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import orjson
+from msgspec import Struct
 
 from tallystick._model.binary import START_UTF8
 from tallystick._model.json import decode, dumps
@@ -143,8 +144,7 @@ def _needles_of(reference: str, value: str) -> tuple[_Needle, ...]:
     )
 
 
-@dataclass(slots=True)
-class _Pass:
+class _Pass(Struct):
     """The redaction of one value."""
 
     needles: Sequence[_Needle]

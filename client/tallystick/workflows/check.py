@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from copy import replace
 from typing import Any, Final, NoReturn, cast
+
+from msgspec import Struct
 
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import decode
@@ -46,8 +48,7 @@ _QUIET_LOOKS: Final = 5
 _UNWIND_S: Final = 1.0
 
 
-@dataclass(frozen=True, slots=True)
-class Checker:
+class Checker(Struct, frozen=True):
     """Checks the open runs of a namespace. `Client.check_runs` explains the options."""
 
     store: WorkflowStore

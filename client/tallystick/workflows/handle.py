@@ -7,7 +7,7 @@ import functools
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
-from dataclasses import replace
+from copy import replace
 from typing import Any, Final, Literal, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json

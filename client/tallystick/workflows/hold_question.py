@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import fields, replace
+from copy import replace
+from dataclasses import fields
 from typing import Any, Final, cast
 
 from tallystick._model.divergence import Divergence, error_metadata

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import QuotaExceeded, Reason
@@ -19,8 +20,7 @@ _REPORTS: Final = 10
 """How often a step may still report usage."""
 
 
-@dataclass
-class _Attempt:
+class _Attempt(Struct):
     """One attempt at a step or at a part of a graph. The code outside steps counts as one, with an empty label.
 
     Attributes:

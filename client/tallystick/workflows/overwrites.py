@@ -7,9 +7,10 @@ import math
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Final, cast
 from weakref import WeakKeyDictionary
+
+from msgspec import Struct
 
 from tallystick._model.json import JSON, decode, encode, pointer, split_pointer
 from tallystick._model.log import Operation, OperationKind
@@ -127,8 +128,7 @@ def _with_parents(paths: Iterable[str]) -> set[str]:
     return {pointer(*tokens[:count]) for tokens in map(split_pointer, paths) for count in range(len(tokens) + 1)}
 
 
-@dataclass
-class _Write:
+class _Write(Struct):
     tool: str
     paths: list[str]
     ended_at: float = math.inf

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, cast

@@ -11,8 +11,9 @@ import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field
 from typing import Any, Final
+
+from msgspec import Struct, field
 
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode, warn
@@ -41,8 +42,7 @@ _AWAKE_LOOKS: Final = 30
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Wait:
+class Wait(Struct, frozen=True, eq=False):
     """One thing that the code waits for.
 
     Attributes:

@@ -6,8 +6,9 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import Any, Final
+
+from msgspec import Struct, field
 
 from tallystick._model.digests import digest_of
 from tallystick._util.context_variables import setting
@@ -23,8 +24,7 @@ _FIGURES: Final = frozenset(("dollars", "input_tokens", "output_tokens", "total_
 _WATCH: Final[ContextVar[_Watch | None]] = ContextVar("tallystick_uncounted_calls", default=None)
 
 
-@dataclass
-class _Watch:
+class _Watch(Struct):
     messages: list[Any]
     """Those of the first agent of Pydantic AI that has started."""
     loops: tuple[object, ...] = field(default_factory=FRAMEWORK_LOOPS.get)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any, Final, Protocol, cast
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, nullcontext, suppress
-from dataclasses import replace
+from copy import replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, cast

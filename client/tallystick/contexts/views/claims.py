@@ -21,10 +21,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import replace
 from types import TracebackType
 from typing import Final, Protocol, Self
 from weakref import WeakValueDictionary
+
+from msgspec import Struct
 
 from tallystick import ops
 from tallystick._model.digests import digest_of
@@ -154,8 +156,7 @@ class Claim:
         self._claims.forget(self)
 
 
-@dataclass(slots=True)
-class Attempt:
+class Attempt(Struct):
     """A running call of `claim`. `is_over`: its caller was cancelled, or it has returned."""
 
     is_over: bool = False

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Set
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, cast
+
+from msgspec import Struct
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
@@ -27,8 +28,7 @@ type _Place = tuple[str, str | None]
 """A root and one of its keys, or None for the whole root."""
 
 
-@dataclass(slots=True)
-class _Change:
+class _Change(Struct):
     read: Callable[[], object]
     is_seen: bool
     is_replaced: bool = False

@@ -24,8 +24,9 @@ import enum
 import json
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from tallystick._model.root_names import RESERVED as RESERVED
 
@@ -56,8 +57,7 @@ OWN_KEYS: Final = frozenset({Kind.COUNTER, Kind.SET, Kind.REGISTER})
 """Kinds whose roots have keys for each writer."""
 
 
-@dataclass(frozen=True, slots=True)
-class Slot:
+class Slot(Struct, frozen=True):
     """Value of a register that one writer set.
 
     Attributes:

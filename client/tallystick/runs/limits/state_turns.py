@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct, field
 
 from tallystick.errors import Invalid
 from tallystick.runs.limits.limit_block import AROUND
@@ -27,8 +28,7 @@ class MustGiveWayError(Exception):
     """Ends the wait of a step for its permit, so that it calls `StateTurns.give_way`."""
 
 
-@dataclass(slots=True)
-class _Turn:
+class _Turn(Struct):
     hold: _Hold
     state: asyncio.Lock
     around: tuple[Permit, ...] = field(default_factory=AROUND.get)

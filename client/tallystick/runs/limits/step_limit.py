@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from tallystick._model.limit import Limit, checked_key, checked_units
 from tallystick.errors import Invalid
@@ -14,8 +15,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.threads import HAS_LIMITED_STEPS
 
 
-@dataclass(frozen=True, slots=True)
-class StepLimit:
+class StepLimit(Struct, frozen=True):
     """The options `limit`, `limit_key` and `limit_units` of `tallystick.step`. `is_shared` is as in `Permit`."""
 
     limit: Limit

@@ -17,9 +17,10 @@ import asyncio
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from types import UnionType
 from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._model.json import JSON
@@ -45,8 +46,7 @@ _TASKS_OF_HANDLERS: Final = 1000
 type _ByError = dict[int, tuple[BaseException | None, int, str]]
 
 
-@dataclass(slots=True, eq=False)
-class Failure:
+class Failure(Struct, eq=False):
     """The failure of a call, as it was raised in this execution.
 
     Attributes:

@@ -16,8 +16,9 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct, field
 
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
@@ -37,8 +38,7 @@ _COUNTS_APART: Final = 1_000_000
 _COUNTS_IN_TASKS: Final = _COUNTS_APART // 2
 
 
-@dataclass(slots=True, eq=False)
-class _Gap:
+class _Gap(Struct, eq=False):
     """One gap. Its `start` and `end` are places among the calls in `listing`.
 
     Attributes:

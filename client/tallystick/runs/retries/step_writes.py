@@ -12,10 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from copy import deepcopy
-from dataclasses import dataclass, field, replace
+from copy import deepcopy, replace
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
+
+from msgspec import Struct, field
 
 from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
@@ -40,8 +41,7 @@ _SETTING: Final = frozenset({OperationKind.SET, OperationKind.DELETE, OperationK
 type _Place = tuple[str, ...]
 
 
-@dataclass(slots=True)
-class _Attempt:
+class _Attempt(Struct):
     """The writes of an attempt in progress.
 
     Attributes:
@@ -58,8 +58,7 @@ class _Attempt:
 _attempts: Final[WeakKeyDictionary[Scope, _Attempt]] = WeakKeyDictionary()
 
 
-@dataclass(frozen=True, slots=True)
-class Repeat:
+class Repeat(Struct, frozen=True):
     """How a skipped write sets its values again.
 
     Attributes:
