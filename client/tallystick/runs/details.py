@@ -24,7 +24,7 @@ import msgspec
 from tallystick._model.json import decode, dumps
 from tallystick._model.log import MAIN, Consistency
 from tallystick.errors import TallystickError
-from tallystick.runs.error_credentials import KNOWN_KINDS, is_credential
+from tallystick.runs.error_credentials import KNOWN_KINDS, is_credential, text_without_credentials
 from tallystick.runs.log import AgentLog
 from tallystick.runs.steps import StepRequests, name_before
 from tallystick.v1 import step_pb2
@@ -50,8 +50,8 @@ CHAIN_REQUESTS: Final = 1000
 BASES_BYTES: Final = 64 * 1024 * 1024
 """The last requests of all agents that a client keeps in memory, to record what the next ones add."""
 
-WAITING_BYTES: Final = 64 * 1024
-"""Once the model calls of a graph have this much, they no longer wait for the run's next step to be stored."""
+WAITING_BYTES: Final = 128 * 1024
+"""Once the recorded calls of a graph have this much, they no longer wait for the run's next step to be stored."""
 
 TOO_LARGE: Final = "it was too large"
 _NOT_JSON: Final = "it could not be converted to JSON"
@@ -73,7 +73,7 @@ class Delta(msgspec.Struct, omit_defaults=True):
     """A stored request: the first `kept_bytes` of its base, followed by what `packed` unpacks to.
 
     Attributes:
-        base, base_step: the id of the base, and the step that has it. That is "" if it has come with the same run.
+        base, base_step: the id of the base, and the step that has it.
         problem: why it is missing, or incomplete.
     """
 
@@ -86,7 +86,7 @@ class Delta(msgspec.Struct, omit_defaults=True):
 
 
 class GraphCall(msgspec.Struct, omit_defaults=True):
-    """A model call in a graph. It is no step, so it is stored with the next step of its run that completes.
+    """A graph's call of a model or a tool. It is no step, so it is stored with the next step of its run that completes.
 
     Attributes:
         name, outer: as a step would have them, in its name and in `Origin.outer`.
@@ -160,6 +160,8 @@ def without_access(value: Any, depth: int = 0) -> Any:
     for key, item in value.items():
         if key in _TOOL_LISTS and isinstance(item, list | tuple):
             kept[key] = [without_access(each, depth + 1) for each in item]
+        elif key.endswith("url") and isinstance(item, str):
+            kept[key] = text_without_credentials(item)
         elif not is_credential(key):
             kept[key] = item if key == "properties" else without_access(item, depth + 1)  # Those are of a schema.
     return kept
@@ -189,13 +191,19 @@ class _Place(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A request that may become a base. It refers to its own `base` only until it is stored at `place`."""
+    """A request that may become a base. It refers to its own `base` only until it is stored at `place`.
+
+    Attributes:
+        count, first: how many requests precede it in its chain, and where the first of them is.
+        step: the one with which it was sent.
+    """
 
     label: str
     delta: Delta
     text: bytes = b""
     base: _Request | None = None
     count: int = 0
+    step: str = ""
     place: _Place | None = None
     first: _Place | None = None
 
@@ -228,6 +236,8 @@ class Recorder:
 
     def __init__(self, replay: Replay, writer: StepRequests) -> None:
         self._run, self._writer, self._calls = replay.run_name, writer, writer.calls
+        self.has_requests: Final = writer.calls.records_requests
+        self.unix_ms: Final = writer.calls.runtime.unix_ms
         self._agent = writer.ref.agent, writer.ref.branch or MAIN
         self._bases: dict[str, _Request] | None = None
         self._requests: dict[str, _Request] = {}
@@ -238,9 +248,9 @@ class Recorder:
 
     async def find_bases(self) -> None:
         """Before the first request, read which of the bases in memory are still in the store."""
-        if self._bases is not None or not self._calls.records_requests:
+        if self._bases is not None or not self.has_requests:
             return
-        oldest_ms, calls = self._calls.runtime.unix_ms() - CHAIN_S * 1000, self._calls
+        oldest_ms, calls = self.unix_ms() - CHAIN_S * 1000, self._calls
         known = calls.request_bases.of(self._agent) if calls.request_bases else {}
         young = [each for each in known.values() if each.first and each.first.unix_ms > oldest_ms]
         young = [each for each in young if each.count < CHAIN_REQUESTS][-_CHECKED_BASES:]
@@ -262,7 +272,7 @@ class Recorder:
 
     def add_request(self, name: str, label: str, request: Callable[[], Mapping[str, object]]) -> None:
         """Record the request of an attempt that begins."""
-        if not self._calls.records_requests:
+        if not self.has_requests:
             return
         try:
             self._requests[name] = self._packed(label, self.text(without_access(request())))
@@ -285,8 +295,7 @@ class Recorder:
             kept, packed = pack(text, base.text if base else b"")
             if len(packed) <= ADDED_BYTES:
                 delta = Delta(packed=packed, kept_bytes=kept, problem=TOO_LARGE * (text != whole))
-                if base:
-                    delta.base, delta.base_step = base.delta.id, base.place.step if base.place else ""
+                delta.base = base.delta.id if base else ""
                 delta.id = hashlib.sha256(b"%s %d %s" % (delta.base.encode(), kept, packed)).hexdigest()[:16]
                 return _Request(label, delta, text, base, base.count + 1 if base else 0)
         return _Request(label, Delta(problem=TOO_LARGE))
@@ -300,7 +309,7 @@ class Recorder:
                     sums[figure] = sums.get(figure, 0) + amount
 
     def add_graph_call(self, call: GraphCall) -> bool:
-        """Record a graph's model call that has ended. Return whether it is time to complete a step for such calls."""
+        """Record a graph's call that has ended. Return whether it is time to complete a step for such calls."""
         with self._lock:
             request, call.usage = self._requests.pop(call.name, None), self._usage.pop(call.name, {})
             call.request = request.delta if request else None
@@ -321,6 +330,8 @@ class Recorder:
                 ):
                     sent.append(self._graph_calls.pop(0))
                 details.graph_calls = [each for each, _ in sent]
+            for each in filter(None, [request, *(each for _, each in self._sent.get(end.name, ()))]):
+                each.step, each.delta.base_step = end.name, each.base.step if each.base else ""
         if details.request or details.usage or details.graph_calls:
             with suppress(OverflowError):  # A figure may be beyond 64 bits.
                 end.details = msgspec.msgpack.encode(details)

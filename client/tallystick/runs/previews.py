@@ -39,7 +39,9 @@ def preview_of(arguments: Mapping[str, JSON], guard: Guard | None) -> str:
     return _cut(", ".join(shown), PREVIEW_CHARS)
 
 
-def error_line(error: BaseException, guard: Guard | None, raised: BaseException | None = None) -> str:
+def error_line(
+    error: BaseException, guard: Guard | None, raised: BaseException | None = None, *, has_place: bool = True
+) -> str:
     """Return an error's class, its last place outside libraries, and its message without secrets and credentials.
 
     Args:
@@ -48,7 +50,7 @@ def error_line(error: BaseException, guard: Guard | None, raised: BaseException 
     stack = traceback.extract_tb((raised or error).__traceback__)
     frames = [each for each in stack if not each.filename.startswith(_PACKAGE)]
     own = [each for each in frames if not is_of_library(each.filename)] or frames
-    place = f" at {own[-1].filename}:{own[-1].lineno}" if own else ""
+    place = f" at {own[-1].filename}:{own[-1].lineno}" if own and has_place else ""
     try:
         text = str(error).encode(errors="replace").decode()
     except Exception:  # noqa: BLE001 - the error's own `__str__` has failed

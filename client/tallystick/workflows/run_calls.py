@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from tallystick.v1 import workflow_pb2
     from tallystick.workflows.store import WorkflowStore
 
+_OF_GRAPHS: Final = ("tool/", "task/")
+"""A note says that a graph has begun such a call, but not how that has ended."""
 _REMOVED: Final = "it was stored as an addition to an earlier request, which retention has removed"
 
 
@@ -53,7 +55,7 @@ class RunCall:
         usage: what its last attempt has passed to `tallystick.usage`, without the figures of the calls in it.
         version: the label of the worker that has made it, or "".
         request_problem: why its request is missing or has texts that were cut; otherwise "".
-        is_step: False for a call that has no stored step, such as an open wait or the model call of a graph's node.
+        is_step: False for a call that has no stored step, such as an open wait or a graph's call of a model or tool.
     """
 
     index: int
@@ -163,6 +165,7 @@ class _Reader:
         found = [
             (await self._call(each, details.get(each.name, Details()), failures.get(each.name), times), each.origin)
             for each in sorted(history.all, key=lambda each: each.seq)
+            if each.step or not each.label.startswith(_OF_GRAPHS)
         ]
         for name, each in details.items():
             found += [
@@ -261,9 +264,9 @@ class _Reader:
             result = decode(unpack(call.result)) if call.result else None
         return RunCall(
             0,
-            f"{call.name}/{call.begun_unix_ms}",  # A task that runs again makes its calls under the same names.
+            f"{call.name}#{call.begun_unix_ms}",  # A task that runs again makes its calls under the same names.
             call.label,
-            "model",
+            "tool" if call.label.startswith("tool/") else "model",
             "failed" if call.error else "done",
             to_time(call.begun_unix_ms),
             to_time(call.ended_unix_ms),
@@ -291,8 +294,8 @@ def _kind(label: str) -> str:
 
 
 def _nested(found: Sequence[tuple[RunCall, Origin]]) -> Iterator[RunCall]:
-    """Yield each call before those inside it. The tasks and tools of a graph are no calls, so they are passed over."""
-    names = {digest_of(call.id): call.id for call, _ in found}
+    """Yield each call before those inside it. The tasks of a graph are no calls, so they are passed over."""
+    names = {digest_of(call.id.partition("#")[0]): call.id for call, _ in found}
     inside: defaultdict[str, list[RunCall]] = defaultdict(list)
     for call, origin in found:
         outer = (names[each] for each in reversed(origin.outer_ids) if each in names)

@@ -154,6 +154,7 @@ class Loop:
         only_asks: bool = False,
         is_blocking: bool = False,
         on_outcome: Callable[[Any], None] | None = None,
+        request: Callable[[], dict[str, object]] | None = None,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
@@ -166,6 +167,7 @@ class Loop:
             only_asks: `body` asks a question for the framework, and does nothing else.
             is_blocking: the tool is a plain function, which may finish after the run's cancel.
             on_outcome: gets the result whenever it becomes known, even if a cancel then keeps it from the caller.
+            request: returns what a model call sends, to be recorded.
         """
         outer, cut = _scope(), asyncio.Event()
         given = None if self._labels else self.given
@@ -238,6 +240,7 @@ class Loop:
             tool_input=model_output_digest(arguments),
             further_arguments=given.arguments if given else {},
             only_asks=only_asks,
+            request=request,
             on_admitted=note_unsaved,
             may_clean_up=runs_program,
         )

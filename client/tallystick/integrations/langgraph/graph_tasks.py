@@ -69,6 +69,7 @@ from tallystick.integrations.langgraph.graph_order import StartOrder
 from tallystick.integrations.langgraph.graph_parts import Part, stable_json
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
+from tallystick.integrations.langgraph.graph_records import GraphRecords
 from tallystick.integrations.langgraph.graph_secrets import check_tool_input
 from tallystick.integrations.langgraph.graph_settling import Settling
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN
@@ -160,6 +161,7 @@ class GraphTasks(BaseCallbackHandler):
         self._unsaved: Callable[[str], UnsavedTurn] = lambda task: UnsavedTurn(scope.run.replay.notes, [turn, task])
         """The thread's state learns of a subagent's tool calls only when the task around them finishes."""
         self._text = GraphText(scope, turn)
+        self._records = GraphRecords(scope)
         self._order = StartOrder(scope.run, self._on_loop)
         self.errors: Final = StoredErrors(scope.run, self._on_loop)
         self.storage: Final = SubgraphStorage(scope.run, self._on_loop)
@@ -185,6 +187,7 @@ class GraphTasks(BaseCallbackHandler):
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Let the block invoke the graph. A call that is late ends it with `TimeoutError` or `LateModelError`."""
+        await self._records.prepare()
         _RUNNING.set(self)
         _FAILING.set(self._failing)
         scope, has_limit = self._root.scope, bool(self._options.model.limit)
@@ -417,6 +420,7 @@ class GraphTasks(BaseCallbackHandler):
         identity = call_id or event.get("inputs") or input_str
         part = self._begin_call(run_id, event, label, identity, self._options.tool, has_id=bool(call_id))
         part.is_silent = True
+        self._records.begin(part, label)
         if event.get("tool_call_id"):
             part.arguments = digest_of(stable_json(event.get("inputs") or input_str))
             if not part.is_in_step:
@@ -462,9 +466,11 @@ class GraphTasks(BaseCallbackHandler):
     def _outermost(self, task: Part) -> Part:
         return self._parts.get(task.ns.partition("|")[0], task)
 
-    def on_llm_start(self, serialized: dict[str, Any] | None, *_: Any, run_id: UUID, **event: Any) -> None:
+    def on_llm_start(self, serialized: dict[str, Any] | None, prompts: Any, *, run_id: UUID, **event: Any) -> None:
         model = (event.get("metadata") or {}).get("ls_model_name") or (serialized or {}).get("name", "")
         part = self._begin_call(run_id, event, "model", None, self._options.model, model)
+        if run_id in self._open:
+            self._records.begin_model(part, prompts, event)
         part.used = PartialUsage(part.model)
         part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())
         if self.permits:
@@ -498,6 +504,7 @@ class GraphTasks(BaseCallbackHandler):
             if part.has_tokens:
                 self._on_loop(partial(self._text.note, part.scope.inside, str(reply.text), part.ns))
             message = getattr(reply, "message", None)
+            self._records.note_result(part, message or reply.text)
             if ids := [each["id"] for each in getattr(message, "tool_calls", ())]:
                 self._on_loop(partial(self._note_shared_ids, ids))
             if not part.is_in_step and (task := self._parts.get(part.ns)):
@@ -529,6 +536,8 @@ class GraphTasks(BaseCallbackHandler):
 
     def _end_call(self, run_id: UUID, output: object) -> None:
         part = self._open.get(run_id)
+        if part and part.label != "model":
+            self._records.note_result(part, getattr(output, "content", output))
         if part and part.has_inner_interrupt:
             check_interrupts(part)
             self._check_end(run_id)
@@ -782,6 +791,7 @@ class GraphTasks(BaseCallbackHandler):
 
         def end() -> None:
             self._finish_counting(part, error)
+            self._records.end(part, error)
             suspension.count_call(part.outer, -1)
             self._settling.note_end()
             if is_cancel:

@@ -319,9 +319,9 @@ class DurableCopies:
 
     async def _reply(self, model: Model, call: Request, request: Any) -> ModelResponse:
         label, place = f"model/{self.loop.name}", self._replies + 1
+        name = str(getattr(model, "model", type(model).__name__))
 
         async def attempt() -> object:
-            name = str(getattr(model, "model", type(model).__name__))
             if self.options.price == "listed":
                 check_listed(name)
             if call.may_act:
@@ -345,7 +345,7 @@ class DurableCopies:
             await self._keep_input_blocked()
         retry = replace(self.options.model, attempts=1) if call.may_act else self.options.model
         with call.marking_errors():
-            stored = await self.loop.call(label, place, attempt, retry)
+            stored = await self.loop.call(label, place, attempt, retry, request=partial(call.described, name))
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])

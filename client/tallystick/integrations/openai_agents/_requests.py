@@ -1,21 +1,22 @@
-"""What the step of a model call must know about its request: its timeout, and whether it may have an effect."""
+"""What the step of a model call must know about its request: its content, its timeout, and its possible effect."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any, Final
 
 import agents
 from agents import ModelSettings
 
 from tallystick.integrations._loops.hosted_tools import hosted_servers
+from tallystick.integrations._loops.requests import described
 
 _TIMEOUT: Final = "tallystick_timeout_s"
 _MAY_HAVE_ACTED: Final = "tallystick_may_have_acted"
-_PARAMETERS: Final = ("system_instructions", "input", "model_settings", "tools")
+_PARAMETERS: Final = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs")
 
 
 def with_timeout_in_step(settings: ModelSettings) -> ModelSettings:
@@ -39,7 +40,7 @@ class Request:
     """The arguments of `get_response` or `stream_response`, with the settings that the program has given."""
 
     def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        self._given = given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
         hidden = given["model_settings"]
         self.settings: Final = as_given(hidden)
         self.args: list[Any] = [self.settings if each is hidden else each for each in args]
@@ -50,6 +51,21 @@ class Request:
         """The tier that was asked for, until a stream names the one that has served it. Only streams report that."""
         self.may_act: Final = _may_act(given["tools"], given["input"], hosted_servers(*raw))
         """The provider may call a hosted MCP tool for this request, and takes no key that would stop a second call."""
+
+    def described(self, model: str) -> dict[str, object]:
+        """Return what is recorded of it. The SDK offers a handoff to the model as a tool."""
+        given, schema = self._given, self._given.get("output_schema")
+        tools = [
+            *map(_described_tool, given["tools"]),
+            *(
+                {"name": each.tool_name, "description": each.tool_description, "parameters": each.input_json_schema}
+                for each in given.get("handoffs") or ()
+            ),
+        ]
+        settings = {each.name: getattr(self.settings, each.name) for each in fields(self.settings)}
+        settings |= {name: given.get(name) for name in ("previous_response_id", "conversation_id", "prompt")}
+        settings["output_schema"] = None if schema is None or schema.is_plain_text() else schema.json_schema()
+        return described(model, given["system_instructions"], given["input"], tools, settings)
 
     @contextmanager
     def marking_errors(self) -> Iterator[None]:
@@ -71,6 +87,12 @@ class Request:
             if timeout_s is None or not limit.expired():
                 raise
             raise agents.ModelTimeoutError(timeout_s) from error
+
+
+def _described_tool(tool: agents.Tool) -> Mapping[str, object]:
+    if isinstance(tool, agents.FunctionTool):
+        return {"name": tool.name, "description": tool.description, "parameters": tool.params_json_schema}
+    return {"name": tool.name, **getattr(tool, "tool_config", {})}
 
 
 def may_have_acted(error: BaseException | None) -> bool:

@@ -70,6 +70,7 @@ from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, L
 from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
 from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
 from tallystick.integrations._loops.reply_text import ReplyText
+from tallystick.integrations._loops.requests import described
 from tallystick.integrations._loops.subagent_usage import tally, tallying
 from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
 from tallystick.integrations.pydantic_ai._checks import (
@@ -616,6 +617,7 @@ class _Step:
             retry,
             is_approved=is_tool and ctx.tool_call_approved,
             on_outcome=keep,
+            request=partial(_described, params) if isinstance(kind, durable.ModelRequestId) else None,
         )
         if isinstance(kind, durable.ModelRequestId):
             check_own_reply(self.name, stored, is_openai=False)
@@ -642,6 +644,18 @@ class _Step:
         if is_tool and stored["kind"] in _FAILED_KINDS and ctx.last_attempt:
             await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
         return result
+
+
+def _described(params: Any) -> dict[str, object]:
+    model, given = params.run_context.model, params.model_request_parameters
+    tools = [
+        {"name": each.name, "description": each.description, "parameters": each.parameters_json_schema}
+        for each in (*given.function_tools, *given.output_tools)
+    ]
+    settings = {**(model.settings or {}), **(params.model_settings or {})}
+    settings |= {"output_object": given.output_object, "thinking": settings.get("thinking", given.thinking)}
+    instructions = "\n\n".join(each.content for each in given.instruction_parts or ())
+    return described(model.model_name, instructions, params.messages, [*tools, *given.native_tools], settings)
 
 
 async def _hosted_place(loop: Loop, label: str, params: Any) -> JSON:
