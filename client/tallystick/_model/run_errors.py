@@ -14,3 +14,16 @@ def other_options(agent: str, run_id: str) -> Invalid:
         reason=Reason.KEY_REUSED,
         metadata={"run": run_id, "field": "options"},
     )
+
+
+def with_call(failure: bytes, call: str) -> bytes:
+    """Return what a run keeps of its stored error while it is retried from a call. Names need no JSON escapes."""
+    return b'{"from_call":"%s","failure":%s}' % (call.encode(), failure or b"{}")
+
+
+def without_call(stored: bytes) -> tuple[bytes, str]:
+    """Do the opposite. The name is "" for an ordinary retry."""
+    if not stored.startswith(b'{"from_call":"'):
+        return stored, ""
+    call, _, failure = stored.removeprefix(b'{"from_call":"').partition(b'","failure":')
+    return failure[:-1], call.decode()

@@ -152,6 +152,14 @@ class RunHistory:
             self.ids.discard(call.id)
             self._by_scope[call.origin.scope_id].remove(call)
 
+    def redirect(self, call: StoredCall, name: str) -> None:
+        """Forget a call that is made again under another name. `by_name` then has that call in its place, if any."""
+        self.remove(call)
+        if self.by_name.pop(call.name, None):
+            self._by_label[call.label].remove(call)
+        if again := self.by_name.get(name):
+            self.by_name[call.name] = again
+
     def get(self, name: str) -> StoredCall | None:
         """Return the call with a name, if the run has begun its step."""
         return self.by_name.get(name) or self.lasting.get(name)

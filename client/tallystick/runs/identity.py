@@ -248,6 +248,12 @@ def call_parts(name: str) -> tuple[str, str, int]:
     return label, digest, int(count)
 
 
+def name_again(name: str) -> str:
+    """Return the name of the call that replaces a stored one in a retry from a call."""
+    run, label, digest, count = name.rsplit(":", 3)
+    return f"{run}:{label}:{digest_of([digest, 'again'])}:{count}"
+
+
 def function_in(name: str) -> str:
     """Return the part of a step's name that stands for its function."""
     if name.startswith(ONCE):

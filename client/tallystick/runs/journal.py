@@ -153,6 +153,8 @@ class Journal:
         may_be_retried = bool(scope.inside or self._replay.retries or not scope.run.workflow)
         calls = [each for scope_id in ids for each in self._history.in_scope(scope_id)] + self._unplaced_in(scope)
         retries = self._retries_around(scope) if calls else []
+        if from_call := self._replay.from_call:  # It guards the calls that it has superseded.
+            calls = [each for each in calls if not from_call.supersedes(each)]
         for each in calls:
             has_failed = self._is_reopened(each, retries, has_failed=each.name in reopened)
             follows_error = each.seq > retried_since or any(failed < each.seq < until for failed, until in retries)

@@ -47,7 +47,7 @@ from tallystick.runs.call import Call
 from tallystick.runs.error_classes import local_error_classes
 from tallystick.runs.former_calls import former_once_name, take_former
 from tallystick.runs.hidden_fields import marks_with_subclass_fields
-from tallystick.runs.history import RunHistory
+from tallystick.runs.history import RunHistory, StoredCall
 from tallystick.runs.identity import (
     ASK,
     CHILD,
@@ -108,6 +108,7 @@ from tallystick.runs.threads import end_of
 if TYPE_CHECKING:
     from tallystick.runs.details import Recorder
     from tallystick.runs.limits.permits import Permits
+    from tallystick.runs.retries.from_call import FromCall
     from tallystick.secrets.guard import Guard
 
 type Invoke = Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]
@@ -207,6 +208,7 @@ class Replay:
         is_replay: an earlier execution has stored a call or a note.
         made_labels: those of the calls that this execution has begun, since they had no stored outcome.
         permits: None until the code uses a limit.
+        from_call: None unless the run has been retried from a call.
         recorder: None until a call has a request or usage to record.
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
         has_races: the code has called `Agent.first`.
@@ -240,6 +242,7 @@ class Replay:
         self.made_labels: Final[set[str]] = set()
         self.control: Control | None = None
         self.permits: Permits | None = None
+        self.from_call: FromCall | None = None
         self.recorder: Recorder | None = None
         self.skips_pauses = self.has_races = self.has_blocks = False
         self._agent, self._module, self._classes = agent, module, classes
@@ -288,6 +291,13 @@ class Replay:
             for note in notes
             if note.value["call"] not in by_name
         ]
+
+    def redirect(self, call: StoredCall, name: str) -> None:
+        """Let adapters, which work out the names of their calls, find the call that has replaced a stored one."""
+        self.stored.redirect(call, name)
+        self._completed.pop(call.name, None)
+        if name in self._completed:
+            self._completed[call.name] = self._completed[name]
 
     def after_error(self, scope: Scope) -> AfterError:
         """Return what keeps a retry from taking the calls that have followed an error in a scope."""
@@ -384,6 +394,8 @@ class Replay:
         await journal.turn(call)
         if control:
             await control.admit(call)
+        if self.from_call:
+            await self.from_call.check(call)
         call.is_admitted = True
         if CUT in noted:
             journal.call_is_made(call)
@@ -555,12 +567,14 @@ class Replay:
             call.count = scope.counts.next(call.digest)
         if call.label == EDIT_CONTEXT and call.once_given:
             self.after_error(scope).separate_edit(call)
-        if not call.name:
+        if not (call.name or (self.from_call and self.from_call.rename_replaced(call))):
             if self.is_replay and self.stored.has_label(call.label):
                 if call.digest == digest:  # Otherwise a retry has just set it apart from the stored call.
                     await take_former(call, self.run_name, self.stored)
                 await self.matching.take_stored(call)
             call.name = call_name(self.run_name, call.label, call.digest, call.count)
+        if self.from_call and call.step:
+            self.from_call.rename_changed(call)
         if self.journal.decisions.keep:
             self.matching.take_kept(call)
         wait = scope.counts.next(f"{call.digest}:{call.count}") if call.is_question else 1
@@ -693,6 +707,8 @@ class Replay:
                 await self.notes.write()
                 filled[STATE] = state.value
             inner = Scope(scope.run, call.name, call.caller, has_state=has_state or scope.has_state)
+            if self.from_call:
+                inner.identity = self.from_call.identity_of(call.name)
             inner.attempt = call.attempts = call.attempts + 1
             # Other steps get the node's key only in those attempts whose begin isn't deferred.
             inner.effect_key = effect_key if step.takes_key or step.once_per else ""

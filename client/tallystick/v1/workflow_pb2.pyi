@@ -800,11 +800,18 @@ class RetryRunRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     RETRIES_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    FROM_CALL_FIELD_NUMBER: _builtins.int
+    FROM_CALL_OF_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     retries: _builtins.int
     """as the caller has read it; if it is higher by now, nothing happens"""
     key: _builtins.str
     """optional; if this run has been retried with it before, nothing happens"""
+    from_call: _builtins.str
+    """The next two make a stored call again. `from_call_of` takes the place of `id`, so that a node of 0.4.0 refuses them.
+    the name of its step
+    """
+    from_call_of: _builtins.str
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     def __init__(
@@ -814,10 +821,12 @@ class RetryRunRequest(_message.Message):
         id: _builtins.str = ...,
         retries: _builtins.int = ...,
         key: _builtins.str = ...,
+        from_call: _builtins.str = ...,
+        from_call_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "id", b"id", "key", b"key", "retries", b"retries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "from_call", b"from_call", "from_call_of", b"from_call_of", "id", b"id", "key", b"key", "retries", b"retries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,6 +22,7 @@ from weakref import proxy
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
+from tallystick._model.run_errors import without_call
 from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
 from tallystick._util.lazy import lazy
@@ -37,7 +38,7 @@ from tallystick.runs.divergence import Difference
 from tallystick.runs.identity import NAMED_STEP, NOTE
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
-from tallystick.runs.notes import DIVERGED, VERSION
+from tallystick.runs.notes import AGAIN, DIVERGED, VERSION
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import CheckType, Question
@@ -407,7 +408,7 @@ class Execution:
             raise
 
     async def _load(self) -> None:
-        stored = self._stored
+        stored, from_call = self._stored, ""
         if not stored.arguments:  # The claim's answer had no room for them.
             whole = (await self.store.get(stored.agent, stored.id)).run
             stored.arguments, stored.result = whole.arguments, whole.result
@@ -417,12 +418,28 @@ class Execution:
         else:
             self._agent_log.defer_begins(())
         if stored.result:  # The run has failed with this, and is retried.
-            failure = cast("dict[str, Any]", await self.store.load(stored.result))
+            text, from_call = without_call(stored.result)
+            failure = cast("dict[str, Any]", await self.store.load(text))
             await self._forget(await self._retry.begin(failure, self.waits.now_unix_ms))
             await self.children.retry(failure)
+        if from_call or AGAIN in self._replay.notes.kinds:
+            await self._load_from_call(from_call)
         if self.version:
             await self._note_version()
         self._replay.journal.cursor(self._scope)
+
+    async def _load_from_call(self, name: str) -> None:
+        """Apply the run's retries from calls. `name` is the call of the present retry, if it has one."""
+        from tallystick.runs.retries.from_call import FromCall
+
+        replay, key = self._replay, digest_of([AGAIN, self.retries])
+        is_new = bool(name) and replay.notes.get(AGAIN, key) is None
+        if is_new:
+            replay.notes.add(AGAIN, key, {"call": name})
+        replay.from_call = FromCall(replay)
+        if is_new:
+            for each in sorted(replay.from_call.replaced.keys() & await self.step_output.earlier_steps_with_text()):
+                self.step_output.begin_attempt(Scope(self.run, each), 1)  # This withdraws its text.
 
     async def _note_version(self) -> None:
         notes = self._replay.notes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from copy import replace
 from dataclasses import dataclass, field
@@ -17,7 +17,7 @@ from tallystick._model.log import Consistency
 from tallystick.errors import Corrupt, Invalid, NotFound, Reason
 from tallystick.runs.details import Delta, Details, GraphCall, details_in, unpack
 from tallystick.runs.history import RunHistory, StoredCall
-from tallystick.runs.identity import ASK, NOTE, ONCE, WAITS, call_parts
+from tallystick.runs.identity import ASK, NOTE, ONCE, WAITS, call_parts, name_again
 from tallystick.runs.labels import APPROVAL, OF_ADAPTERS, is_of_client
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.notes import FAILURE, VERSION, Note
@@ -106,6 +106,37 @@ async def read_calls(store: WorkflowStore, run: workflow_pb2.RunInfo) -> list[Ru
     return await _Reader(store, run).calls() if run.started_unix_ms else []
 
 
+async def call_to_repeat(store: WorkflowStore, run: workflow_pb2.RunInfo, choice: RunCall | int | str) -> str:
+    """Return the name of the step that a retry is to make again.
+
+    Raises:
+        Invalid: the run has no such call, or making it again could repeat an effect.
+    """
+    reader = _Reader(store, run)
+    calls = await reader.calls() if run.started_unix_ms else []
+    chosen, by_id = chosen_call(calls, choice), {each.id: each for each in calls}
+    call: RunCall | None = chosen
+    while call is not None:
+        stored = reader.history.find(call.id)
+        if problem := _why_not_again(call, stored, reader.replaced):
+            what = call.name if call is chosen else f"{chosen.name} is inside {call.name}, which"
+            raise Invalid(f"{what} can't be made again, since {problem}", metadata={"field": "from_call"})
+        call = by_id.get(call.parent)
+    return chosen.id
+
+
+def _why_not_again(call: RunCall, stored: StoredCall | None, replaced: Container[str]) -> str:
+    if call.name.startswith("graph.") or stored is None:
+        return "a graph continues from its checkpoint. Start a new run"
+    if stored.is_lasting or (stored.origin.effect and call.kind != "tool"):
+        return "it has an effect key, happens only once, or writes. Choose a call before it"
+    if call.id in replaced:
+        return "an earlier retry has already replaced it. Choose the call that has taken its place"
+    if call.kind in ("wait", "store") or not call.is_step:
+        return "it is neither a step nor an answered question. Choose one of those"
+    return ""
+
+
 class _Requests:
     """The recorded requests of a run, with their bases. Reading them in order unpacks each only once."""
 
@@ -148,6 +179,8 @@ class _Requests:
 
 
 class _Reader:
+    history: RunHistory
+
     def __init__(self, store: WorkflowStore, run: workflow_pb2.RunInfo) -> None:
         self._store, self._run, self._name = store, run, steps_name(run.token)
         self._steps: dict[str, step_pb2.StepInfo] = {}
@@ -155,7 +188,7 @@ class _Reader:
         self._requests = _Requests()
 
     async def calls(self) -> list[RunCall]:
-        history = await self._history()
+        self.history = history = await self._history()
         details = {name: details_in(step.details) for name, step in self._steps.items()}
         await self._read_bases([delta for each in details.values() for delta in self._requests.add(each)])
         withdrawn = {name for note in self._notes for name in note.value.get("names", ())}
@@ -172,6 +205,11 @@ class _Reader:
                 (self._graph_call(call, self._steps[name]), Origin(outer=call.outer)) for call in each.graph_calls
             ]
         return [replace(each, index=index) for index, each in enumerate(_nested(found))]
+
+    @property
+    def replaced(self) -> Container[str]:
+        """The names of the calls that earlier retries have made again."""
+        return {name for name in self._steps if name.startswith(self._name) and name_again(name) in self._steps}
 
     async def _history(self) -> RunHistory:
         from tallystick.agents.workflow_agent import workflow_log  # That module imports the handles of runs.

@@ -261,9 +261,9 @@ class WorkflowStore:
         else:
             await self.retry(run.agent, run.id, retries, key)
 
-    async def retry(self, agent: str, run_id: str, retries: int, key: str = "") -> None:
+    async def retry(self, agent: str, run_id: str, retries: int, key: str = "", from_call: str = "") -> None:
         cleanup = await self.cleanup_of(agent, run_id)
-        await self.queue_again(agent, run_id, retries, key)
+        await self.queue_again(agent, run_id, retries, key, from_call)
         if cleanup:
             warn(
                 logger,
@@ -284,9 +284,11 @@ class WorkflowStore:
             return call_after(await self.failure(run))
         return ""
 
-    async def queue_again(self, agent: str, run_id: str, retries: int, key: str = "") -> None:
+    async def queue_again(self, agent: str, run_id: str, retries: int, key: str = "", from_call: str = "") -> None:
         """Retry a failed run, unless it has been retried more often than this by now, or with this key."""
         request = workflow_pb2.RetryRunRequest(agent=self.ref(agent), id=run_id, retries=retries, key=key)
+        if from_call:
+            request.id, request.from_call, request.from_call_of = "", from_call, run_id
         await self.write(lambda stub: stub.RetryRun, request)
 
     async def failure(self, run: workflow_pb2.RunInfo) -> dict[str, Any]:

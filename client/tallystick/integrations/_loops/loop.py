@@ -196,7 +196,8 @@ class Loop:
             nonlocal attempted
             attempted = _scope()
             if name != first and (is_approved or (is_tool and end.is_made_again(first))):
-                _scope().identity = first  # The tool keeps its steps and its key.
+                again = outer.run.replay.from_call
+                _scope().identity = again.present_name(first) if again else first  # It keeps its steps and its key.
                 _scope().follows_approval = not end.is_made_again(first)
                 warn_before_repeat(_scope())
             forget_ends_before_retry(outer)
@@ -560,7 +561,9 @@ class Loop:
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
         made = None if was_asked else self._stored(f"tool/{tool}", place)
         is_made = made and made.step and made.step.is_completed
-        if (is_made or has_taken_key(_scope(), name)) and not was_asked and digest_of(name) not in _scope().asked:
+        again, earlier = _scope().run.replay.from_call, self._stored(f"tool/{tool}", place)
+        is_past = was_asked or digest_of(name) in _scope().asked or (again and earlier and again.supersedes(earlier))
+        if (is_made or has_taken_key(_scope(), name)) and not is_past:
             if _scope().run.replay.retries and not is_made:
                 message = (
                     f"An approval is now needed for tool/{tool}, but this call has already taken its effect key, so it "
