@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from msgspec import Struct
+
 from tallystick.errors import Conflict, Reason
 from tallystick_node.core import checks
 from tallystick_node.core.hashing import hash_parts, pack_u64
@@ -38,7 +40,7 @@ class SetAccess:
         checks.check_idempotency(self.idempotency)
 
 
-class Checked(NamedTuple):
+class Checked(Struct, frozen=True):
     """A command that was checked against the access document at the position `access`, or against none if that is 0."""
 
     command: Unchecked

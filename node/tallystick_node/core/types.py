@@ -100,7 +100,7 @@ class Refusal(Struct, frozen=True):
     metadata: Mapping[str, str]
 
 
-class Applied(NamedTuple):
+class Applied(Struct, frozen=True):
     """The result of a command, and its events."""
 
     outcome: Outcome

@@ -73,7 +73,7 @@ def test_a_transaction_that_is_half_written_is_found(monkeypatch: pytest.MonkeyP
         done = applied.outcome
         if not isinstance(done, TransactionResult):
             return applied
-        return applied._replace(outcome=replace(done, parts=(*done.parts, done.parts[-1])))
+        return replace(applied, outcome=replace(done, parts=(*done.parts, done.parts[-1])))
 
     decide_by(monkeypatch, Transact, without_the_last)
     _, complaints = lived()

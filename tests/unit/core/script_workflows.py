@@ -24,7 +24,8 @@ VERBS = set("start claim renew return cancel retry send schedule fire remove sus
 
 def run_line(database, verb, words, options):
     rows = database.reads.workflows
-    ((outcome, _),) = apply_each(database, *decode_commands(encode_command(command_of(rows, verb, words, options))))
+    (applied,) = apply_each(database, *decode_commands(encode_command(command_of(rows, verb, words, options))))
+    outcome = applied.outcome
     if isinstance(outcome, Refusal):
         return f"{outcome.reason}: {outcome.message}"
     if isinstance(outcome, renewals.RunsRenewed):

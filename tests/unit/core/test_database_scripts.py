@@ -71,7 +71,8 @@ def run_line(database, verb, *all_words):
         return show(database, target(words[0], options.get("branch", "main")))
     asked = command_of(database, verb, words, options)
     (command,) = decode_commands(encode_command(Checked(asked, int(options["rules"])) if "rules" in options else asked))
-    ((outcome, events),) = apply_each(database, command)
+    (applied,) = apply_each(database, command)
+    outcome, events = applied.outcome, applied.events
     if isinstance(outcome, OlderRules):
         return f"older than the rules at {outcome.position}, {len(events)} events"
     if isinstance(outcome, Refusal):

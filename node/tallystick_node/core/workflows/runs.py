@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import orjson
 from msgspec import Struct
@@ -321,7 +321,7 @@ class RemoveEndedRuns(Struct, frozen=True):
         """Only a node makes this command."""
 
 
-class RunsResult(NamedTuple):
+class RunsResult(Struct, frozen=True):
     """The runs that a command was about, as they are after it.
 
     `has_later_writes`: the agent's log has grown since the run that is retried had failed.

@@ -6,7 +6,9 @@ have written buffered rows before. Events of deletions and the rows of `deletion
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from tallystick_node.core.types import MAIN, LogRecord, Target
 from tallystick_node.storage.checksums import check_sum, log_sum
@@ -63,7 +65,7 @@ _STATEMENTS: Final = (
 _MERGES: Final = "DELETE FROM observations WHERE log IN ({agent}) AND other IN (SELECT -number FROM ({branch}))"
 
 
-class StoredLog(NamedTuple):
+class StoredLog(Struct, frozen=True):
     """The record of a log and the positions of its snapshots.
 
     Attributes:
