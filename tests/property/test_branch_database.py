@@ -37,6 +37,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtCheckpoint, AtSeq
 from tallystick_node.storage.state.verify import verify
+from tests.property.commands import built
 from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.unit.core.memory_tables import MemoryTables
@@ -76,21 +77,19 @@ CHECKPOINTS = st.builds(
     AGENT,
     BRANCH,
 )
-FORKS = st.builds(
+FORKS = built(
     Fork, TIME, st.builds(target, AGENT, BRANCH), NEW, st.one_of(st.none(), st.integers(0, 6)), KEY, st.just("me")
 )
-TEAMS = st.builds(
-    ForkTeam, TIME, st.just("demo"), st.sampled_from(["", "a", "ab"]), NEW, st.integers(1, 9), BRANCH, KEY
-)
-DROPS = st.builds(DeleteBranch, TIME, st.builds(target, AGENT, NEW), KEY, st.sampled_from([None, None, 3]))
-DELETIONS = st.builds(DeleteAgent, TIME, st.builds(target, AGENT), KEY)
+TEAMS = built(ForkTeam, TIME, st.just("demo"), st.sampled_from(["", "a", "ab"]), NEW, st.integers(1, 9), BRANCH, KEY)
+DROPS = built(DeleteBranch, TIME, st.builds(target, AGENT, NEW), KEY, st.sampled_from([None, None, 3]))
+DELETIONS = built(DeleteAgent, TIME, st.builds(target, AGENT), KEY)
 STEP = Mutation(state_pb2.Mutation(kind="step.begun").SerializeToString(), ())
 NAME = st.sampled_from(["s1", "s1", "s2"])
-STEPS = st.builds(BeginStep, TIME, st.builds(target, AGENT, BRANCH), NAME, st.sampled_from([0, 0, 1]), st.just(STEP))
-ENDS = st.builds(
+STEPS = built(BeginStep, TIME, st.builds(target, AGENT, BRANCH), NAME, st.sampled_from([0, 0, 1]), st.just(STEP))
+ENDS = built(
     EndStep, TIME, st.builds(target, AGENT, BRANCH), NAME, st.sampled_from([1, 1, 2]), st.booleans(), st.just(STEP)
 )
-TURNS = st.builds(BeginTurn, TIME, st.builds(target, AGENT, BRANCH), st.integers(0, 6), st.just(STEP))
+TURNS = built(BeginTurn, TIME, st.builds(target, AGENT, BRANCH), st.integers(0, 6), st.just(STEP))
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     *[APPENDS] * 6,
     *[FORKS] * 4,

@@ -26,6 +26,7 @@ from tallystick_node.core.state_machine import Command, Event, apply
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database
+from tests.property.commands import built
 from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.property.test_state_database import COMMANDS as AGENT_COMMANDS
@@ -42,15 +43,15 @@ TIME = st.integers(START_MS, START_MS + 5)
 EPOCH = st.sampled_from([1, 1, 2, 2, 3])
 CONTENT = st.sampled_from([b"one", b"two"])
 CONTEXT_COMMANDS: st.SearchStrategy[Command] = st.one_of(
-    st.builds(CreateContext, TIME, st.just("demo"), NAME, GUID, st.just(b""), st.sampled_from([b"", b"seed"])),
-    st.builds(CreateContext, TIME, st.just("demo"), NAME, GUID),
-    st.builds(DeleteContext, TIME, st.just("demo"), NAME, st.sampled_from([b"", *GUIDS])),
-    st.builds(AllocateWriters, TIME, st.just("demo"), st.integers(1, 20), st.sampled_from(["a", "b"])),
-    st.builds(ExtendContextSchema, TIME, GUID, st.sampled_from([b"", b"{}"]), st.just(b'{"roots":{}}')),
-    st.builds(SealContext, TIME, GUID, EPOCH),
-    st.builds(SealContext, TIME, GUID, EPOCH),
-    st.builds(StartEpoch, TIME, GUID, EPOCH, st.integers(1, 12), st.sampled_from([b"", b"base", b"other"])),
-    st.builds(SaveVersion, TIME, GUID, EPOCH, NAME, CONTENT, CONTENT, st.sampled_from([None, Target("demo", "a")])),
+    built(CreateContext, TIME, st.just("demo"), NAME, GUID, st.just(b""), st.sampled_from([b"", b"seed"])),
+    built(CreateContext, TIME, st.just("demo"), NAME, GUID),
+    built(DeleteContext, TIME, st.just("demo"), NAME, st.sampled_from([b"", *GUIDS])),
+    built(AllocateWriters, TIME, st.just("demo"), st.integers(1, 20), st.sampled_from(["a", "b"])),
+    built(ExtendContextSchema, TIME, GUID, st.sampled_from([b"", b"{}"]), st.just(b'{"roots":{}}')),
+    built(SealContext, TIME, GUID, EPOCH),
+    built(SealContext, TIME, GUID, EPOCH),
+    built(StartEpoch, TIME, GUID, EPOCH, st.integers(1, 12), st.sampled_from([b"", b"base", b"other"])),
+    built(SaveVersion, TIME, GUID, EPOCH, NAME, CONTENT, CONTENT, st.sampled_from([None, Target("demo", "a")])),
 )
 CONTEXT_HISTORIES = st.lists(CONTEXT_COMMANDS, min_size=10, max_size=40).map(
     lambda commands: [CreateContext(START_MS, "demo", "plan", GUIDS[0], b"", b"seed"), *commands]

@@ -35,6 +35,7 @@ from tallystick_node.core.state_machine import Command, Event, apply
 from tallystick_node.core.types import Applied, Refusal, Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database, Entry
+from tests.property.commands import built
 from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.property.test_state_database import COMMANDS as AGENT_COMMANDS
@@ -45,7 +46,7 @@ TARGET = st.sampled_from([target("a"), target("a"), target("b"), Target("demo", 
 TIME = st.integers(START_MS, START_MS + 5)
 EPOCH, MARK = st.integers(0, 4), st.integers(0, 3)
 LEASE_COMMANDS: st.SearchStrategy[LeaseCommand] = st.one_of(
-    st.builds(
+    built(
         AcquireLease,
         TIME,
         TARGET,
@@ -54,9 +55,9 @@ LEASE_COMMANDS: st.SearchStrategy[LeaseCommand] = st.one_of(
         st.just("me"),
         EPOCH,
     ),
-    st.builds(RenewLease, TIME, TARGET, EPOCH),
-    st.builds(ReleaseLease, TIME, TARGET, EPOCH, st.just("me"), st.booleans()),
-    st.builds(ExpireLease, TIME, TARGET, EPOCH, MARK),
+    built(RenewLease, TIME, TARGET, EPOCH),
+    built(ReleaseLease, TIME, TARGET, EPOCH, st.just("me"), st.booleans()),
+    built(ExpireLease, TIME, TARGET, EPOCH, MARK),
 )
 WRITES: st.SearchStrategy[AgentCommand] = st.builds(
     lambda command, epoch: replace(command, epoch=epoch), AGENT_COMMANDS, EPOCH

@@ -34,6 +34,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
+from tests.property.commands import built
 from tests.property.examples import share_of
 from tests.property.replicas import check_replicas
 from tests.unit.core.memory_tables import MemoryTables
@@ -104,13 +105,13 @@ CUTS = st.builds(
     TIME,
 )
 # Of the cut that has the name, or of one that was taken at that position, if it still has it.
-DELETIONS = st.builds(
+DELETIONS = built(
     DeleteTeamCheckpoint, TIME, st.just("demo"), st.sampled_from(["c1", "c2", "c3"]), st.sampled_from([0, 0, 4, 9, 14])
 )
 OTHERS: st.SearchStrategy[Command] = st.one_of(
-    st.builds(AcquireLease, TIME, st.sampled_from(PLACES), st.just("w"), st.just(1000)),
-    st.builds(Fork, TIME, st.just(target("a")), st.just("side")),
-    st.builds(DeleteAgent, TIME, st.builds(target, st.sampled_from(AGENTS))),
+    built(AcquireLease, TIME, st.sampled_from(PLACES), st.just("w"), st.just(1000)),
+    built(Fork, TIME, st.just(target("a")), st.just("side")),
+    built(DeleteAgent, TIME, st.builds(target, st.sampled_from(AGENTS))),
 )
 DRAWN: st.SearchStrategy[Command] = st.one_of(*[TRANSACTIONS] * 6, *[CUTS] * 2, DELETIONS, OTHERS)
 # Every third command comes again at the end: those with a key are retries.
