@@ -202,9 +202,10 @@ class _FlakyCalls(ClientCalls):
         self._real.use_loop()
 
     async def _unary[RequestT, AnswerT: Answer](
-        self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry, **options: Any
+        self, method: Method[RequestT, AnswerT], request: RequestT, limit: Retry | float, **options: Any
     ) -> AnswerT:
         self.check_open()
+        retry = limit if isinstance(limit, Retry) else self.retry(limit, options.get("key", ""))
         send = partial(self._real._unary, method, request, retry, **options)  # noqa: SLF001
         call = _call_of(request)
         if call in _NEVER or _agent_of(request).startswith(PAUSES):
