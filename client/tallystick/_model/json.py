@@ -179,6 +179,10 @@ def dumps(value: object, options: int = 0) -> bytes:
     if not text.isascii() and text.count(START_UTF8) > marks:  # A string of the value may look like stored bytes.
         del text
         text = orjson.dumps(to_stored(value), default=encode_extra_type, option=options)
+    return _without_reserve(text)
+
+
+def _without_reserve(text: bytes) -> bytes:
     return text if len(text) < _COPIED_BYTES else bytes(memoryview(text))
 
 
@@ -190,7 +194,7 @@ def plain_copy(value: object) -> JSON:
     if type(value) not in (dict, list):
         return None
     try:
-        text = orjson.dumps(value, option=_OPTIONS)
+        text = _without_reserve(orjson.dumps(value, option=_OPTIONS))
         if len(text) > 2 * MAX_DEPTH:
             nested = value  # The lists around it lower orjson's limit to ours.
             for _ in range(_ORJSON_DEPTH - MAX_DEPTH + 1):
