@@ -123,12 +123,13 @@ async def test_metrics_need_the_right_status(cluster):
     await cluster.audited(call="Yjs", who=None, result="UNAUTHENTICATED", ns=cluster.namespace)
 
 
-async def test_without_token_address_a_certificate_is_needed_and_other_headers_are_ignored(tmp_path):
+async def test_without_token_address_a_certificate_is_needed_and_does_not_excuse_a_bad_token(tmp_path):
     async with WebCluster(tmp_path, node_ids=["a"]) as cluster:
         with pytest.raises((OSError, http.client.HTTPException)):
             await cluster.get("/metrics", PROMETHEUS.text)
-        assert (await cluster.get("/metrics", "of-a-proxy", name="ann"))[0] == 200
         await cluster.set_rules(*GRANTS)
+        assert (await cluster.get("/metrics", name="prometheus"))[0] == 200
+        assert (await cluster.get("/metrics", "of-a-proxy", name="prometheus"))[0] == 401
         assert (await cluster.get("/metrics", name="ann"))[0] == 403
 
 
