@@ -228,7 +228,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     @calls.unary
     async def RetryRun(self, request: pb.RetryRunRequest, context: Context) -> pb.RunResponse:
         await self._log.confirm_time(calls.timeout_s(context))  # As for a start with a time limit.
-        command = runs.RetryRun(self._log.unix_ms(), _target(request.agent), request.id, request.retries, request.key)
+        target, run_id = _target(request.agent), request.from_call_of if request.from_call else request.id
+        command = runs.RetryRun(self._log.unix_ms(), target, run_id, request.retries, request.key, request.from_call)
         return await self._submit(command, context)
 
     @calls.unary

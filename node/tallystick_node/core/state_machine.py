@@ -168,7 +168,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(runs.CancelRun, runs.cancel),
         _command(runs.PassOnChanges, runs.pass_on_changes),
         _command(conditions.WakeRuns, conditions.wake_runs),
-        _command(runs.RetryRun, runs.retry, key=Since.KEYED_RETRIES),
+        _command(runs.RetryRun, runs.retry, key=Since.KEYED_RETRIES, from_call=Since.RETRIES_FROM_CALLS),
         _command(runs.ResumeRuns, runs.resume),
         _command(runs.RemoveEndedRuns, runs.remove_ended),
         _command(output.AddOutput, output.add),

@@ -187,7 +187,7 @@ SAMPLES = [
     runs.CancelRun(7, AGENT, "r", True, "me", True, True),
     runs.PassOnChanges(7),
     conditions.WakeRuns(7, "demo", "c1", is_unmet=True),
-    runs.RetryRun(7, AGENT, "r", 2, "k"),
+    runs.RetryRun(7, AGENT, "r", 2, "k", "s"),
     runs.ResumeRuns(7),
     runs.RemoveEndedRuns(7, 2, 3, True),
     output.AddOutput(

@@ -2562,9 +2562,11 @@ class RetryRun(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     RETRIES_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    FROM_CALL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     retries: _builtins.int
     key: _builtins.str
+    from_call: _builtins.str
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2574,10 +2576,11 @@ class RetryRun(_message.Message):
         id: _builtins.str = ...,
         retries: _builtins.int = ...,
         key: _builtins.str = ...,
+        from_call: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key", b"key", "retries", b"retries", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_call", b"from_call", "id", b"id", "key", b"key", "retries", b"retries", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

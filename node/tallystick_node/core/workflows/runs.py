@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
-from tallystick._model.run_errors import other_options
+from tallystick._model.run_errors import other_options, with_call
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits, run_writes
 from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
@@ -284,7 +284,8 @@ class PassOnChanges(Struct, frozen=True):
 class RetryRun(Struct, frozen=True):
     """Queue a failed run again. `retries` is the number that the caller has seen, so a repetition does nothing.
 
-    A caller that reads this number again for each repetition identifies its request by `key`.
+    A caller that reads this number again for each repetition identifies its request by `key`. `from_call` names
+    a step that the run makes again. Its worker finds that name around the run's error.
     """
 
     time_unix_ms: int
@@ -292,12 +293,15 @@ class RetryRun(Struct, frozen=True):
     id: str
     retries: int
     key: str = ""
+    from_call: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
         check_label("id", self.id)
         if self.key:
             check_label("key", self.key)
+        if self.from_call:
+            checks.check_name("from_call", self.from_call)
 
 
 class ResumeRuns(Struct, frozen=True):
@@ -573,6 +577,9 @@ def retry(tables: Tables, command: RetryRun) -> Applied:
     note_attempt(tables, command.key, subject)
     due_unix_ms = _end_of_queue(tables, run.target, now)
     run = run._replace(status=RunStatus.QUEUED, due_unix_ms=due_unix_ms, ended_unix_ms=0, deadline_unix_ms=0)
+    if command.from_call:
+        failure = tables.workflows.text(run.number, Text.RESULT)
+        tables.workflows.save_text(run.number, Text.RESULT, with_call(failure, command.from_call))
     tables.workflows.save_run(run._replace(retries=run.retries + 1, fruitless=0, has_timer=False))
     update_queue(tables, run.target, now)
     has_later_writes = log is not None and log.seq > run.last_seq
