@@ -87,19 +87,19 @@ class TracedCalls(Calls):
         return carrier or given
 
     async def _unary[RequestT, AnswerT: Answer](
-        self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry, **options: Any
+        self, method: Method[RequestT, AnswerT], request: RequestT, limit: Retry | float, **options: Any
     ) -> AnswerT:
         if not trace.get_current_span().is_recording() or isinstance(request, _RENEWALS):
-            return await super()._unary(method, request, retry, **options)
+            return await super()._unary(method, request, limit, **options)
         if IN_WORKER.get():
             method = _propagating(method, None) if isinstance(request, _MUTATING) else method
-            return await super()._unary(method, request, retry, **options)
+            return await super()._unary(method, request, limit, **options)
         operation = type(request).__name__.removesuffix("Request")
         with start_span(_tracer, f"tallystick.{operation}", trace.SpanKind.CLIENT) as span:
             span.set_attributes({"db.system.name": "tallystick", "db.operation.name": operation})
             if isinstance(agent := getattr(request, "agent", None), common_pb2.AgentRef):
                 span.set_attributes({"db.namespace": agent.namespace, "tallystick.agent": agent.agent})
-            answer = await super()._unary(_propagating(method, span), request, retry, **options)
+            answer = await super()._unary(_propagating(method, span), request, limit, **options)
             revision = getattr(answer, "revision", answer.header.revision)
             span.set_attribute("tallystick.revision", f"{revision.group}.{revision.position}")
             return answer
