@@ -3985,6 +3985,56 @@ class SyncRunHandle[ResultT]:
         """
         return self._portal.run(self._inner.calls())
 
+    def fork(
+        self, *, agent: str, at: RunCall | int | str | None = None, result: object = ..., live: Iterable[object] = ()
+    ) -> SyncRunHandle[ResultT]:
+        """Start a trial, in which a worker runs the present code on this run's history without any real effect.
+
+        The trial has this run's calls before `at`. From there on, it asks models again and runs what `live` lists. Any
+        other call gets the outcome of an equal call of this run, and sleeps are skipped. If this run has no such
+        call, the trial fails with `TrialStopped`. So it does at any write but those to its copy of the state and of
+        the conversation. This run may be open or may have ended, and stays as it is.
+
+        The trial has this run's id. Its calls, output and state are stored when it ends, and a retry is a new trial.
+
+        Example:
+            calls = run.calls()
+            trial = run.fork(at=calls[3], agent="trial/1")
+            print(trial.result())
+
+        Args:
+            agent: A new agent, which gets the trial. Its code still sees this run's agent as `agent.name`.
+            at: A call from `calls`, its index or its id. The default is the run's beginning.
+            result: Takes the place of that call's result. For a framework, pass what the tool should have returned or
+                the text that the model should have answered.
+            live: The steps and tools that really run, as functions or by their names. Whatever their own code does
+                outside the store does happen.
+
+        Raises:
+            AlreadyExists: `AGENT_EXISTS`.
+            Invalid: `at` is no call of this run, or is inside a step that isn't live or inside the turn of a graph.
+                With `TOO_LARGE`, the run's history has more than 48 MiB.
+        """
+        return SyncRunHandle(
+            self._portal, self._portal.run(self._inner.fork(agent=agent, at=at, result=result, live=live))
+        )
+
+    def export(self, path: str | PathLike[str]) -> None:
+        """Write the run to a JSON file, on which `tallystick.testing.replay_run` makes trials without a store.
+
+        The file has the run's arguments, the outcomes of its calls, and its agent's state and conversation. It has
+        references in place of secrets, but isn't encrypted, and no erasure reaches it. An existing file is replaced.
+
+        Example:
+            run.export("tests/cases/refund.json")
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, it is a trial that hasn't ended.
+            Invalid: `TOO_LARGE`, the file would have more than 48 MiB.
+            OSError: the file can't be written.
+        """
+        self._portal.run(self._inner.export(path))
+
     def send(self, message: object, *, key: Key | None = None) -> None:
         """Send a message that only this run can take with `Agent.receive`, such as the reply that it waits for.
 

@@ -12,7 +12,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, cast
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -43,6 +43,26 @@ CONNECT_S: Final = 1.0
 REFUSE_WRITE: Final[ContextVar[Callable[[], NoReturn] | None]] = ContextVar("tallystick_refuse_write", default=None)
 """Set for code that may only read, with whichever client. It is called in place of a write."""
 
+
+class Sandbox(Protocol):
+    """The copies that a trial has in place of the store.
+
+    Attributes:
+        conversations: what the adapters keep instead of saving it, under keys of their choice.
+    """
+
+    @property
+    def conversations(self) -> dict[str, Any]: ...
+
+    def answer(self, request: Any) -> Any:
+        """Return the answer to a request, or None if it isn't about a copy."""
+
+    def stop(self, why: str, /) -> NoReturn:
+        """End the trial."""
+
+
+SANDBOX: Final[ContextVar[Sandbox | None]] = ContextVar("tallystick_sandbox", default=None)
+"""Set for the code of a trial, together with `REFUSE_WRITE`, which gets each write that the sandbox doesn't answer."""
 
 WRITE_CHECKS: Final[list[Callable[[object], None]]] = []
 """Each gets the request of every client's `write`, and may refuse it. Packages above this one add theirs at import."""
@@ -331,6 +351,8 @@ class Calls:
         accepts: Callable[[AnswerT], bool] | None = None,
     ) -> AnswerT:
         """Send a request until it is answered. If `limit` is a number of seconds, only a failure creates a `Retry`."""
+        if (sandbox := SANDBOX.get()) is not None and (copied := sandbox.answer(request)) is not None:
+            return cast("AnswerT", copied)
         if writes:
             check_may_write()
         self.use_loop()

@@ -23,6 +23,7 @@ import pycrdt
 from msgspec import Struct, field
 
 from tallystick._model.json import JSON
+from tallystick._rpc.calls import check_may_write
 from tallystick._rpc.for_run import record_unchecked
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.contexts.change_events import ChangeCollector
@@ -327,6 +328,7 @@ class Replica:
             new.clear()
 
     def _check_editable(self) -> None:
+        check_may_write()  # Another task sends the edits.
         self._check_usable()
         self._check()
         _ = self.writer

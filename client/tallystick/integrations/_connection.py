@@ -27,6 +27,7 @@ from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.integrations._store_mark import mark_prefix
 from tallystick.runs.current import CURRENT, IN_ADAPTER
+from tallystick.runs.dry_runs import is_dry_run
 from tallystick.sync import SyncClient
 
 type Store = str | Path | Sequence[str] | Client | SyncClient | None
@@ -175,7 +176,7 @@ class Connection:
                     self._unmarked = None if is_settled else prefix
             return result
 
-        return work if self._unmarked is None else work_and_mark
+        return work if self._unmarked is None or is_dry_run() else work_and_mark
 
     def _take(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Give the asyncio client to this loop, if it is the first one, or if there is no other client to use.

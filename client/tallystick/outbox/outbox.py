@@ -20,6 +20,7 @@ from typing import Final, Self
 
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
+from tallystick._rpc.calls import check_may_write
 from tallystick._rpc.cancellation import run_uncancelled
 from tallystick._rpc.for_run import record_unchecked
 from tallystick._rpc.repeating import if_undecided
@@ -173,6 +174,7 @@ class Outbox:
         """Append several mutations, all or none. Raises as `append`."""
         if not mutations:
             raise Invalid("an append needs at least one mutation")
+        check_may_write()  # Another task may send it.
         async with self._adding:
             if self._entries.is_closed:
                 raise Unavailable("the outbox is closed", reason=Reason.STOPPING)

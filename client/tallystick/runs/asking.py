@@ -80,7 +80,8 @@ class Asking:
         if own_id is not None:
             self.own_ids.add(own_id)
         own_id, notes = own_id and unshared_id(caller.scope, own_id), self._replay.notes
-        digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
+        subject: list[JSON] = [value, schema, *([] if own_id is None else [own_id])]
+        digest = digest_of([caller.scope.inside, *subject])
         earlier = self._unanswered.pop(digest, None)
 
         async def make(call: Call) -> JSON:
@@ -97,7 +98,7 @@ class Asking:
             answer = await self._wait(call, question, left_s, check_type)
             return await self._replay.store(call, returning(answer), may_defer=bool(question.run))
 
-        call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id)
+        call = Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0, own_id=own_id, subject=subject)
         try:
             answer = await self._replay.call(call, make)
         except (TimeoutError, asyncio.CancelledError) as error:

@@ -32,6 +32,7 @@ class Call(msgspec.Struct, eq=False):
         step: the function and the arguments of a step without `once_per`.
         is_own_step: that step is the program's, and not an adapter's.
         values, digest_now: the objects in another call, and its digest for their JSON as that is now.
+        subject: for a call that is no step, what its digest stands for beside its label and its scope.
         effect: "" unless the call has an effect key or writes. It then stands for what the call acts on.
         arguments: for a step, a digest of each argument that is JSON, and of its `further_arguments`.
         identity: as in `Origin`.
@@ -79,6 +80,7 @@ class Call(msgspec.Struct, eq=False):
     is_own_step: bool = False
     values: Values | None = None
     digest_now: Callable[[], str] | None = None
+    subject: JSON = None
     effect: str = ""
     arguments: dict[str, str] = field(default_factory=dict)
     identity: str = ""

@@ -404,7 +404,7 @@ class Run:
         """Do `Replay.call` on the run's event loop. The code may have used another blocking client."""
         call = Call(scope.caller(), label, digest or call_digest(label, scope.identity, identity))
         call.given = call.once_given = given
-        call.owner = owner
+        call.owner, call.subject = owner, identity
         call.values, call.digest_now = values, partial(call_digest, label, scope.identity, identity)
         call.effect = "" if target is None else digest_of(target)
         return await on_loop(self.loop, lambda: self.replay.call(call, make))

@@ -61,6 +61,22 @@ type _Inputs = tuple[dict[str, JSON], dict[str, object], dict[str, str]]
 """The arguments of a call as JSON, the data in its other arguments, and the digests of its object's fields."""
 
 
+class InTrial(msgspec.Struct, frozen=True):
+    """What a trial has to know about a call of a framework's loop.
+
+    Attributes:
+        arguments: those that the model has chosen for a tool.
+        tool: the tool whose arguments the call validates.
+        has_hosted_tools: a request lets the model's provider run tools.
+        as_stored: returns a person's correction in the form in which the call stores its result.
+    """
+
+    arguments: object = None
+    tool: str = ""
+    has_hosted_tools: bool = False
+    as_stored: Callable[[JSON], JSON] = lambda correction: correction
+
+
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class StepFunction:
     """A decorated function.
@@ -108,6 +124,7 @@ class StepFunction:
     further_arguments: Mapping[str, str] = field(default_factory=dict, compare=False, kw_only=True)
     asks_model: bool = field(default=False, kw_only=True)
     request: Callable[[], Mapping[str, object]] | None = field(default=None, compare=False, kw_only=True)
+    in_trial: InTrial = field(default=InTrial(), compare=False, kw_only=True)
     only_asks: bool = field(default=False, kw_only=True)
     may_clean_up: bool = field(default=True, kw_only=True)
     on_admitted: Callable[[], None] | None = field(default=None, compare=False, kw_only=True)

@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from tallystick.testing.runs import replace_step, run
     from tallystick.testing.sim_cluster import Deadlock, RealIOError, SimCluster, SimulationFailed
     from tallystick.testing.sync_cluster import SyncLocalCluster
+    from tallystick.testing.trials import Trial, replay_run
     from tallystick.testing.wait import eventually
 
 _ON_DEMAND: Final = {
@@ -84,6 +85,8 @@ _ON_DEMAND: Final = {
     "replace_step": "runs",
     "replay": "fault_search",
     "run": "runs",
+    "replay_run": "trials",
+    "Trial": "trials",
 }
 """Names that are imported on first use, since they load the client or start programs, with their modules."""
 
@@ -114,6 +117,7 @@ __all__ = [
     "Stream",
     "SyncFlakyClient",
     "SyncLocalCluster",
+    "Trial",
     "Verdict",
     "Violation",
     "agent_log",
@@ -134,6 +138,7 @@ __all__ = [
     "register",
     "replace_step",
     "replay",
+    "replay_run",
     "run",
     "steps",
 ]

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, aclosing, suppress
 from copy import replace
+from os import PathLike
 from typing import Any, Final, Literal, cast
 
 from tallystick._model.conversion import check_no_masked_secret, sent_json
@@ -39,9 +40,11 @@ from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
     STATUSES,
+    TRIAL,
     OutputEvent,
     RunCancelled,
     RunInfo,
+    RunName,
     RunStatus,
     ScheduleInfo,
     is_unserved,
@@ -130,6 +133,10 @@ class RunHandle[ResultT]:
         info = replace(info, warnings=(*await self._store.warnings(run), *unreported))
         info = replace(info, versions=await self._store.versions(run))
         info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
+        if run.workflow.startswith(TRIAL):
+            given = cast("dict[str, Any]", info.arguments)["kwargs"]
+            given.pop("case", None)
+            info = replace(info, origin=RunName(*given.pop("origin", ("", ""))), origin_call=given.pop("call", ""))
         if info.status is RunStatus.WAITING and (held := await self._first_held(run)):
             return replace(info, detail=f"{info.detail}; run {held.id} of agent {held.agent} is held")
         if info.status is RunStatus.FAILED:
@@ -146,7 +153,71 @@ class RunHandle[ResultT]:
             for call in await run.calls():
                 print("  " * call.depth + call.name, call.request, call.result)
         """
-        return await read_calls(self._store, (await self._store.get(self._agent, self._id, is_brief=True)).run)
+        run = (await self._store.get(self._agent, self._id, is_brief=True)).run
+        if not run.workflow.startswith(TRIAL):
+            return await read_calls(self._store, run)
+        from tallystick.workflows.trials.reading import case_of_fork
+
+        return case.run_calls() if (case := await case_of_fork(self._store, run)) else []
+
+    async def fork(
+        self,
+        *,
+        agent: str,
+        at: RunCall | int | str | None = None,
+        result: object = ...,
+        live: Iterable[object] = (),
+    ) -> RunHandle[ResultT]:
+        """Start a trial, in which a worker runs the present code on this run's history without any real effect.
+
+        The trial has this run's calls before `at`. From there on, it asks models again and runs what `live` lists. Any
+        other call gets the outcome of an equal call of this run, and sleeps are skipped. If this run has no such
+        call, the trial fails with `TrialStopped`. So it does at any write but those to its copy of the state and of
+        the conversation. This run may be open or may have ended, and stays as it is.
+
+        The trial has this run's id. Its calls, output and state are stored when it ends, and a retry is a new trial.
+
+        Example:
+            calls = await run.calls()
+            trial = await run.fork(at=calls[3], agent="trial/1")
+            print(await trial.result())
+
+        Args:
+            agent: A new agent, which gets the trial. Its code still sees this run's agent as `agent.name`.
+            at: A call from `calls`, its index or its id. The default is the run's beginning.
+            result: Takes the place of that call's result. For a framework, pass what the tool should have returned or
+                the text that the model should have answered.
+            live: The steps and tools that really run, as functions or by their names. Whatever their own code does
+                outside the store does happen.
+
+        Raises:
+            AlreadyExists: `AGENT_EXISTS`.
+            Invalid: `at` is no call of this run, or is inside a step that isn't live or inside the turn of a graph.
+                With `TOO_LARGE`, the run's history has more than 48 MiB.
+        """
+        from tallystick.workflows.trials.forks import fork
+
+        await fork(self._store, RunName(self._agent, self._id), agent, at, () if result is ... else [result], live)
+        return RunHandle(self._store, agent, self._id, self._types)
+
+    async def export(self, path: str | PathLike[str]) -> None:
+        """Write the run to a JSON file, on which `tallystick.testing.replay_run` makes trials without a store.
+
+        The file has the run's arguments, the outcomes of its calls, and its agent's state and conversation. It has
+        references in place of secrets, but isn't encrypted, and no erasure reaches it. An existing file is replaced.
+
+        Example:
+            await run.export("tests/cases/refund.json")
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, it is a trial that hasn't ended.
+            Invalid: `TOO_LARGE`, the file would have more than 48 MiB.
+            OSError: the file can't be written.
+        """
+        from tallystick.workflows.trials.case import write_file
+        from tallystick.workflows.trials.reading import read_case
+
+        await asyncio.to_thread(write_file, path, await read_case(self._store, self._agent, self._id))
 
     async def _first_held(self, run: workflow_pb2.RunInfo) -> workflow_pb2.RunName | None:
         readable = [each for each in run.awaited if each.id]

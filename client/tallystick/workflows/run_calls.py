@@ -103,7 +103,7 @@ def chosen_call(calls: Sequence[RunCall], choice: RunCall | int | str) -> RunCal
 
 async def read_calls(store: WorkflowStore, run: workflow_pb2.RunInfo) -> list[RunCall]:
     """Return the calls of a run. See `RunHandle.calls`."""
-    return await _Reader(store, run).calls() if run.started_unix_ms else []
+    return await CallReader(store, run).calls() if run.started_unix_ms else []
 
 
 async def call_to_repeat(store: WorkflowStore, run: workflow_pb2.RunInfo, choice: RunCall | int | str) -> str:
@@ -112,7 +112,7 @@ async def call_to_repeat(store: WorkflowStore, run: workflow_pb2.RunInfo, choice
     Raises:
         Invalid: the run has no such call, or making it again could repeat an effect.
     """
-    reader = _Reader(store, run)
+    reader = CallReader(store, run)
     calls = await reader.calls() if run.started_unix_ms else []
     chosen, by_id = chosen_call(calls, choice), {each.id: each for each in calls}
     call: RunCall | None = chosen
@@ -178,38 +178,39 @@ class _Requests:
         return decode(text)
 
 
-class _Reader:
+class CallReader:
+    """Reads the calls of one run. Afterwards its attributes have what is stored about them, by their ids."""
+
     history: RunHistory
 
     def __init__(self, store: WorkflowStore, run: workflow_pb2.RunInfo) -> None:
         self._store, self._run, self._name = store, run, steps_name(run.token)
-        self._steps: dict[str, step_pb2.StepInfo] = {}
-        self._notes: list[Note] = []
+        self.steps: dict[str, step_pb2.StepInfo] = {}
+        self.notes: list[Note] = []
+        self.failures: dict[str, Note] = {}
         self._requests = _Requests()
 
     async def calls(self) -> list[RunCall]:
         self.history = history = await self._history()
-        details = {name: details_in(step.details) for name, step in self._steps.items()}
+        details = {name: details_in(step.details) for name, step in self.steps.items()}
         await self._read_bases([delta for each in details.values() for delta in self._requests.add(each)])
-        withdrawn = {name for note in self._notes for name in note.value.get("names", ())}
-        failures = {each.value.get("call"): each for each in self._notes if each.kind == FAILURE}
-        failures = {name: note for name, note in failures.items() if note.name not in withdrawn}
-        times = {step.ended_seq: step.ended_unix_ms for step in self._steps.values()}
+        withdrawn = {name for note in self.notes for name in note.value.get("names", ())}
+        failures = {each.value.get("call"): each for each in self.notes if each.kind == FAILURE}
+        self.failures = failures = {name: note for name, note in failures.items() if note.name not in withdrawn}
+        times = {step.ended_seq: step.ended_unix_ms for step in self.steps.values()}
         found = [
             (await self._call(each, details.get(each.name, Details()), failures.get(each.name), times), each.origin)
             for each in sorted(history.all, key=lambda each: each.seq)
             if each.step or not each.label.startswith(_OF_GRAPHS)
         ]
         for name, each in details.items():
-            found += [
-                (self._graph_call(call, self._steps[name]), Origin(outer=call.outer)) for call in each.graph_calls
-            ]
+            found += [(self._graph_call(call, self.steps[name]), Origin(outer=call.outer)) for call in each.graph_calls]
         return [replace(each, index=index) for index, each in enumerate(_nested(found))]
 
     @property
     def replaced(self) -> Container[str]:
         """The names of the calls that earlier retries have made again."""
-        return {name for name in self._steps if name.startswith(self._name) and name_again(name) in self._steps}
+        return {name for name in self.steps if name.startswith(self._name) and name_again(name) in self.steps}
 
     async def _history(self) -> RunHistory:
         from tallystick.agents.workflow_agent import workflow_log  # That module imports the handles of runs.
@@ -228,27 +229,27 @@ class _Reader:
                 and step.is_completed
                 and isinstance(value := await self._result(step.name), dict)
             ):
-                self._notes.append(Note(step.name, label.removeprefix(NOTE), key, value, step=step))
-        self._notes.sort(key=lambda note: note.seq)
-        await history.load(earlier, self._notes)
+                self.notes.append(Note(step.name, label.removeprefix(NOTE), key, value, step=step))
+        self.notes.sort(key=lambda note: note.seq)
+        await history.load(earlier, self.notes)
         return history
 
     async def _read_steps(self) -> None:
         prefix = f"{self._name}:"
         request = step_pb2.ListStepsRequest(after=name_before(prefix), limit=PAGE // 10, with_results=True)
         while page := await self._read(lambda node: node.steps.ListSteps, request):
-            self._steps |= {each.name: each for each in page.steps if each.name.startswith(prefix)}
+            self.steps |= {each.name: each for each in page.steps if each.name.startswith(prefix)}
             if not (page.more and page.steps and page.steps[-1].name.startswith(prefix)):
                 return
             request.after = page.steps[-1].name
 
     async def _read_step(self, name: str) -> None:
         if found := await self._read(lambda node: node.steps.GetStep, step_pb2.GetStepRequest(name=name)):
-            self._steps[name] = found.step
+            self.steps[name] = found.step
 
     async def _read_bases(self, deltas: list[Delta]) -> None:
         """Read the requests of earlier runs to which these are additions."""
-        seen = set(self._steps)
+        seen = set(self.steps)
         while deltas:
             if (name := deltas.pop().base_step) and name not in seen:
                 seen.add(name)
@@ -268,15 +269,15 @@ class _Reader:
         return None
 
     async def _result(self, name: str) -> JSON:
-        step = self._steps.get(name)
+        step = self.steps.get(name)
         return await self._store.load(step.result) if step and step.result else None
 
     async def _call(self, stored: StoredCall, details: Details, failure: Note | None, times: dict[int, int]) -> RunCall:
         name = stored.name.removeprefix(ONCE) if stored.is_lasting else stored.label.removeprefix(NOTE)
-        kind = "model" if details.request else "step" if stored.is_lasting else _kind(name)
+        kind = "model" if details.request else "step" if stored.is_lasting else kind_of(name)
         begun = to_time(times.get(stored.seq, self._run.started_unix_ms))
         call = RunCall(0, stored.name, name, cast("Any", kind), "open", begun, begun_seq=stored.seq, is_step=False)
-        if step := self._steps.get(stored.name):
+        if step := self.steps.get(stored.name):
             is_done, has_failed = step.status == step_pb2.STEP_STATUS_COMPLETED, step.HasField("error")
             call = replace(
                 call,
@@ -317,11 +318,12 @@ class _Reader:
         )
 
     def _version_at(self, seq: int) -> str:
-        notes = (each for each in reversed(self._notes) if each.kind == VERSION and each.seq <= seq)
+        notes = (each for each in reversed(self.notes) if each.kind == VERSION and each.seq <= seq)
         return next((str(each.value["version"]) for each in notes), "")
 
 
-def _kind(label: str) -> str:
+def kind_of(label: str) -> str:
+    """Return `RunCall.kind` for a call of the run itself that has no request."""
     if label == ASK or label.startswith(APPROVAL):
         return "question"
     if label in WAITS:

@@ -14,6 +14,9 @@ from tallystick._model.question_names import is_hold
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.v1 import workflow_pb2
 
+TRIAL: Final = "tallystick.trial/"
+"""Precedes the name of the workflow of a fork, so that only workers which know trials claim it."""
+
 _LATEST_UNIX_MS: Final = 253_402_214_400_000
 """The last day of the year 9999. Later times don't fit into a `datetime` in every time zone."""
 
@@ -41,6 +44,19 @@ class RunCancelled(Exception):
 
 class WorkersLost(Exception):
     """Raised by `RunHandle.result` for a run that failed because it lost more workers than `max_recoveries`."""
+
+
+class TrialStopped(Exception):
+    """The error of a trial that has come to a call which it may neither make nor take from its original.
+
+    Attributes:
+        call: the name of that call; "" if the trial was stopped at a write that is no call of the run.
+        arguments: what the call was given, as JSON and without secrets.
+    """
+
+    def __init__(self, message: str, call: str = "", arguments: JSON = None) -> None:
+        super().__init__(message)
+        self.call, self.arguments = call, arguments
 
 
 class RunStatus(enum.StrEnum):
@@ -91,6 +107,8 @@ class RunInfo:
         warnings: say where a cleanup may have been skipped, why a long wait has kept its worker, or which figures of
             its budget the run has never reported, for example. Each ends with its code, as in `[WORKER_KEPT]`,
             unless a release before 0.5.0 has stored it. `Client.runs` leaves them out.
+        origin, origin_call: for a trial of `RunHandle.fork`, its original and the id of the chosen call; otherwise
+            None and "". `Client.runs` leaves them out.
         divergence: how the code differs from the history of a run that is held; otherwise None.
         resolve_commands: the command lines that decide about that hold, one for each decision that it offers.
     """
@@ -123,6 +141,8 @@ class RunInfo:
     divergence: Divergence | None = None
     resolve_commands: tuple[str, ...] = ()
     versions: tuple[str, ...] = ()
+    origin: RunName | None = None
+    origin_call: str = ""
 
     @property
     def is_held(self) -> bool:
@@ -300,7 +320,8 @@ def worker_info(worker: workflow_pb2.WorkerInfo) -> WorkerInfo:
     """Convert a worker."""
     work, connected = worker.work, to_time(worker.connected_unix_ms)
     agents = work.agent or f"{work.prefix}*"
-    return WorkerInfo(work.holder, tuple(work.workflows), agents, worker.running, worker.concurrency or None, connected)
+    workflows = tuple(each for each in work.workflows if not each.startswith(TRIAL))
+    return WorkerInfo(work.holder, workflows, agents, worker.running, worker.concurrency or None, connected)
 
 
 def _time(unix_ms: int) -> datetime | None:

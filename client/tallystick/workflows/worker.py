@@ -38,7 +38,7 @@ from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.places import share_places
 from tallystick.workflows.preload import preload
 from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.values import RunStatus
+from tallystick.workflows.values import TRIAL, RunStatus
 from tallystick.workflows.waits import poll_prefix, unanswered
 
 if TYPE_CHECKING:
@@ -53,6 +53,9 @@ GRACE_S: Final = 30.0
 CLAIMED_AT_ONCE: Final = 50
 """Maximum number of runs that one request claims."""
 
+_NAMES: Final = 200
+_NAME_BYTES: Final = 200
+"""The nodes take so many names of workflows from a worker, each of this size. Those of forks have to fit in."""
 _LOOK_FOR_DEAD_S: Final = 0.2
 _CONTACT_S: Final = 15.0
 """A node sends each worker a message about every five seconds."""
@@ -97,6 +100,9 @@ class Worker:
         self._store, self._calls, self._version = store, store.calls, version
         self._open_log = open_log
         self._workflows = {each.name: each for each in workflows}
+        if not agent:  # `Agent.run` executes only its own run.
+            fitting = [each for each in self._workflows.values() if len((TRIAL + each.name).encode()) <= _NAME_BYTES]
+            self._workflows |= {TRIAL + each.name: each for each in fitting[: max(0, _NAMES - len(self._workflows))]}
         budgets = [each.budget_text for each in self._workflows.values()]
         self._budgets = budgets if any(budgets) else []
         self._concurrency, self._ttl_s, self._grace_s, self._blocking = concurrency, ttl_s, grace_s, blocking
@@ -129,7 +135,7 @@ class Worker:
         self._serving: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"Worker({', '.join(self._workflows)})"
+        return f"Worker({', '.join(each for each in self._workflows if not each.startswith(TRIAL))})"
 
     async def __aenter__(self) -> Self:
         if self._serving is not None:
@@ -346,15 +352,13 @@ class Worker:
     def _begin(self, run: workflow_pb2.RunInfo, sent_s: float, writer: OutputWriter) -> None:
         log = self._open_log(self._store, run.agent)
         lease = ClaimedLease(self._lease, run, log.fence, sent_s)
-        execution = self._execution_class(
-            run,
-            self._workflows[run.workflow],
-            log,
-            lease,
-            writer,
-            self._blocking,
-            self._news.set,
-        )
+        workflow, blocking = self._workflows[run.workflow], self._blocking
+        if run.workflow != workflow.name:
+            from tallystick.workflows.trials.execution import Runner
+            from tallystick.workflows.trials.hosting import host_of
+
+            workflow, blocking = host_of(Runner(workflow, self._store, self._open_log, blocking)), None
+        execution = self._execution_class(run, workflow, log, lease, writer, blocking, self._news.set)
         execution.version = self._version
         if run.number in self._cancelled:  # That news was faster than the claim's answer.
             execution.cancel()
@@ -551,6 +555,8 @@ def check_workflows(workflows: Sequence[object], *, is_blocking: bool) -> None:
             raise Invalid("a worker runs workflows: decorate the function with @tallystick.workflow")
         if names.setdefault(each.name, each) is not each:
             raise Invalid(f"two workflows have the name {each.name!r}: give one another, with workflow(name=...)")
+        if each.name.startswith(TRIAL):
+            raise Invalid(f"the names that begin with {TRIAL!r} are those of forks: give workflow {each.name} another")
         if each.is_async == is_blocking:
             kind, client = ("an `async def`", "connect") if each.is_async else ("a plain function", "sync.connect")
             raise Invalid(f"workflow {each.name} is {kind}, so it needs a client from tallystick.{client}")

@@ -216,3 +216,18 @@ async def test_a_new_prompt_fails_the_check_and_its_run_is_held(tmp_path):
             assert resolve_all[3] in {flag for each in cli_command("run", "resolve").params for flag in each.opts}
             await says(resolve)
             assert await client.agent("orders/7").get_run("first").result(timeout_s=60) == "thanks"
+
+
+@pytest.mark.slow
+async def test_the_recipe_scores_a_new_prompt_on_past_runs(tmp_path):
+    for block in blocks("docs/how-to/trials.md"):
+        if block.file:
+            (tmp_path / block.file).write_text(block.text)
+    reader, cli = Reader("./agents", tmp_path), f"{shlex.quote(sys.executable)} -m tallystick_node.cli"
+    assert (await reader.command(sys.executable, "complaint.py")).count("paying") == 1
+    (tmp_path / "app.py").write_text((tmp_path / "app.py").read_text().replace("Be brief.", "Be very kind."))
+    (words,) = commands("docs/how-to/trials.md")
+    line = " ".join(words).replace("tallystick", cli).replace("| python", f"| {shlex.quote(sys.executable)}")
+    printed = await reader.command("sh", "-c", line)
+    assert "old_result 0 of 1\nresult 1 of 1" in printed
+    assert "paying" not in printed

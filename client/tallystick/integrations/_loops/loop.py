@@ -59,7 +59,7 @@ from tallystick.runs.races.contestants import contestants_in, contestants_of
 from tallystick.runs.retries.failed_calls import warn_before_repeat
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Action, Scope, outside_runs
-from tallystick.runs.step_function import step_function
+from tallystick.runs.step_function import InTrial, step_function
 from tallystick.runs.threads import POOL_TASK, PoolTask
 from tallystick.runs.unsaved_turns import UnsavedTurn
 from tallystick.workflows.emit import emit
@@ -155,6 +155,7 @@ class Loop:
         is_blocking: bool = False,
         on_outcome: Callable[[Any], None] | None = None,
         request: Callable[[], dict[str, object]] | None = None,
+        in_trial: InTrial | None = None,
     ) -> Any:
         """Return the result of `body`, as a step. Calls with the same label and place are counted.
 
@@ -241,6 +242,7 @@ class Loop:
             tool_input=model_output_digest(arguments),
             further_arguments=given.arguments if given else {},
             only_asks=only_asks,
+            in_trial=in_trial or _STEP.in_trial,
             request=request,
             on_admitted=note_unsaved,
             may_clean_up=runs_program,

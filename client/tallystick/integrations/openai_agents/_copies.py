@@ -60,6 +60,7 @@ from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_final, mark_futile
 from tallystick.runs.scope import Scope
+from tallystick.runs.step_function import InTrial
 from tallystick.workflows.values import Suspended
 
 logger = logging.getLogger(__name__)
@@ -345,7 +346,8 @@ class DurableCopies:
             await self._keep_input_blocked()
         retry = replace(self.options.model, attempts=1) if call.may_act else self.options.model
         with call.marking_errors():
-            stored = await self.loop.call(label, place, attempt, retry, request=partial(call.described, name))
+            described = partial(call.described, name)
+            stored = await self.loop.call(label, place, attempt, retry, request=described, in_trial=call.in_trial)
         check_own_reply(self.loop.name, stored, is_openai=True)
         self._replies += 1
         self._keep_if_final(stored["output"])
@@ -486,7 +488,8 @@ class DurableCopies:
             set_output(UNRELEASED if tool.tool_output_guardrails else stored.get("output", stored.get("final")))
 
         call = partial(self.loop.call, is_tool=True, is_blocking=_is_blocking(tool), on_outcome=fill_in)
-        stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen))
+        seen = InTrial(chosen, as_stored=lambda given: {"output": given})
+        stored = await self._in_tool(call(f"tool/{tool.name}", place, attempt, retry, arguments=chosen, in_trial=seen))
         self._verdicts[context.tool_call_id] = stored.get("verdicts", [])
         if "custom_data" in stored:
             self._custom_data[context.tool_call_id] = stored["output"], stored["custom_data"]

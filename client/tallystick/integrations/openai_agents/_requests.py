@@ -11,8 +11,9 @@ from typing import Any, Final
 import agents
 from agents import ModelSettings
 
-from tallystick.integrations._loops.hosted_tools import hosted_servers
 from tallystick.integrations._loops.requests import described
+from tallystick.runs.hosted_tools import acts_at_provider, hosted_servers
+from tallystick.runs.step_function import InTrial
 
 _TIMEOUT: Final = "tallystick_timeout_s"
 _MAY_HAVE_ACTED: Final = "tallystick_may_have_acted"
@@ -46,11 +47,20 @@ class Request:
         self.args: list[Any] = [self.settings if each is hidden else each for each in args]
         self.kwargs: dict[str, Any] = {key: self.settings if each is hidden else each for key, each in kwargs.items()}
         raw = self.settings.extra_body, self.settings.extra_args, (self.settings.extra_args or {}).get("extra_body")
+        self._raw = raw
         tiers = (each.get("service_tier") for each in raw if isinstance(each, Mapping))
         self.service_tier: object = next(filter(None, tiers), None)
         """The tier that was asked for, until a stream names the one that has served it. Only streams report that."""
         self.may_act: Final = _may_act(given["tools"], given["input"], hosted_servers(*raw))
         """The provider may call a hosted MCP tool for this request, and takes no key that would stop a second call."""
+
+    @property
+    def in_trial(self) -> InTrial:
+        """A stored prompt may bring tools along, and a conversation at the provider would get the trial's turn."""
+        given = self._given
+        has_tools = not all(isinstance(each, agents.FunctionTool) for each in given["tools"])
+        is_hosted = has_tools or given.get("prompt") or given.get("conversation_id") or acts_at_provider(*self._raw)
+        return InTrial(has_hosted_tools=bool(is_hosted or self.may_act), as_stored=_as_reply)
 
     def described(self, model: str) -> dict[str, object]:
         """Return what is recorded of it. The SDK offers a handoff to the model as a tool."""
@@ -93,6 +103,14 @@ def _described_tool(tool: agents.Tool) -> Mapping[str, object]:
     if isinstance(tool, agents.FunctionTool):
         return {"name": tool.name, "description": tool.description, "parameters": tool.params_json_schema}
     return {"name": tool.name, **getattr(tool, "tool_config", {})}
+
+
+def _as_reply(given: Any) -> Any:
+    if not isinstance(given, str):
+        return given
+    content = [{"type": "output_text", "text": given, "annotations": []}]
+    message = {"id": "corrected", "type": "message", "role": "assistant", "status": "completed", "content": content}
+    return {"output": [message], "usage": {}, "response_id": None}
 
 
 def may_have_acted(error: BaseException | None) -> bool:

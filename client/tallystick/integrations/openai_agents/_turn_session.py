@@ -13,6 +13,7 @@ from agents.memory import resolve_session_limit
 
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
+from tallystick._rpc.calls import SANDBOX
 from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.loop import (
@@ -48,6 +49,7 @@ class TurnSession:
         self._session, self._loop = session, loop
         self._items: list[TResponseInputItem] = []
         self._earlier: dict[int | None, list[TResponseInputItem]] = {}
+        self._copy_key = f"{type(session).__name__} {session.session_id}"
         self._has_ended = False
         self._writes: dict[str | None, tuple[list[TResponseInputItem], int]] = {}
         self._added: set[str | None] = set()
@@ -89,6 +91,8 @@ class TurnSession:
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         limit = resolve_session_limit(limit, self.session_settings)
+        if (sandbox := SANDBOX.get()) and self._copy_key in sandbox.conversations:
+            self._earlier.setdefault(limit, sandbox.conversations[self._copy_key])
         if limit not in self._earlier and None in self._earlier and not self._loop.has_begun("session/read", limit):
             # The SDK looks at the last items after some errors, which a replay may meet in another place.
             self._earlier[limit] = self._earlier[None]
@@ -178,6 +182,9 @@ class TurnSession:
             return len(await self._read(_ALL))
 
         session, scope = self._session, self._loop.scope
+        if sandbox := SANDBOX.get():  # A trial has a copy, whichever class the session has.
+            sandbox.conversations[self._copy_key] = [*max(self._earlier.values(), key=len, default=[]), *items]
+            return
         if part not in self._writes:  # Otherwise a cancel has interrupted this write, which must stay the same.
             takes_key, end = isinstance(session, TallystickSession), f"end before {part}" if part else "end"
             self._writes[part] = items, 0 if takes_key else await self._read_once(end, length)

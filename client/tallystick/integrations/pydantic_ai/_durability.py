@@ -56,6 +56,7 @@ from pydantic_core import PydanticSerializationError, to_jsonable_python
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._rpc.calls import SANDBOX
 from tallystick._util.shield import shield
 from tallystick._util.task_cancels import clear_cancels
 from tallystick._warnings import WarningCode
@@ -64,7 +65,6 @@ from tallystick.integrations._loops.cut_calls import has_model_budget
 from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
 from tallystick.integrations._loops.errors import check_own_reply, is_cancelled, is_outage, unsupported
 from tallystick.integrations._loops.failed_tools import end_failed_tool
-from tallystick.integrations._loops.hosted_tools import hosted_servers
 from tallystick.integrations._loops.late_results import ToolThreads, as_job
 from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
 from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
@@ -97,6 +97,7 @@ from tallystick.integrations.pydantic_ai._unused_replies import (
     reply_or_job,
 )
 from tallystick.runs.current import CURRENT
+from tallystick.runs.hosted_tools import acts_at_provider, hosted_servers
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import contestants_in
@@ -104,6 +105,7 @@ from tallystick.runs.refusals import refuse
 from tallystick.runs.retries.failed_calls import forget_behind_result
 from tallystick.runs.retry import RetryPolicy, mark_futile
 from tallystick.runs.scope import Scope
+from tallystick.runs.step_function import InTrial
 from tallystick.workflows.code import EXECUTING
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.uncounted_calls import watching_calls
@@ -617,6 +619,7 @@ class _Step:
             retry,
             is_approved=is_tool and ctx.tool_call_approved,
             on_outcome=keep,
+            in_trial=_in_trial(kind, params, chosen) if SANDBOX.get() else None,
             request=partial(_described, params) if isinstance(kind, durable.ModelRequestId) else None,
         )
         if isinstance(kind, durable.ModelRequestId):
@@ -658,6 +661,24 @@ def _described(params: Any) -> dict[str, object]:
     return described(model.model_name, instructions, params.messages, [*tools, *given.native_tools], settings)
 
 
+def _in_trial(kind: object, params: Any, chosen: object) -> InTrial:
+    def as_reply(given: JSON) -> JSON:
+        return (
+            {"kind": "response", "parts": [{"part_kind": "text", "content": given}]}
+            if isinstance(given, str)
+            else given
+        )
+
+    if isinstance(kind, durable.ModelRequestId):
+        is_hosted = params.model_request_parameters.native_tools or _has_hosted_settings(
+            params.run_context.model, params.model_settings or {}, acts_at_provider
+        )
+        return InTrial(has_hosted_tools=bool(is_hosted), as_stored=as_reply)
+    if isinstance(kind, durable.ToolsetCallToolId):
+        return InTrial(chosen, as_stored=lambda given: {"kind": "tool_return", "result": given})
+    return InTrial(tool=params.name if isinstance(kind, durable.ToolsetValidateToolArgumentsId) else "")
+
+
 async def _hosted_place(loop: Loop, label: str, params: Any) -> JSON:
     """Return the place of a request for which the provider may call a hosted MCP tool, and None for other requests."""
     ctx, running = params.run_context, _RUNNING.get()
@@ -676,11 +697,12 @@ async def _hosted_place(loop: Loop, label: str, params: Any) -> JSON:
     return [ctx.run_step, replies] if replies else cast("int", ctx.run_step)
 
 
-def _has_hosted_settings(model: Any, given: Mapping[str, Any]) -> bool:
+def _has_hosted_settings(model: Any, given: Mapping[str, Any], find: Callable[..., object] = hosted_servers) -> bool:
     if isinstance(inner := _unwrapped(model), FallbackModel):
-        return any(_has_hosted_settings(each, given) for each in inner.models)
+        return any(_has_hosted_settings(each, given, find) for each in inner.models)
     settings = {**(model.settings or {}), **given}
-    return bool(hosted_servers({"tools": settings.get("openai_native_tools")}, settings.get("extra_body")))
+    own = {"tools": settings.get("openai_native_tools"), "conversation": settings.get("openai_conversation_id")}
+    return bool(find(own, settings.get("extra_body")))
 
 
 @contextmanager

@@ -34,6 +34,7 @@ from tallystick._client import Client
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
+from tallystick._rpc.calls import SANDBOX
 from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.integrations._attempts import read_and_write
@@ -184,6 +185,9 @@ class TallystickConversationStore(Connected, ConversationStore):
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """Return the record of a conversation; None if there is none."""
+        copies, name = _copies(), self._name(conversation_id)
+        if copies is not None and name in copies:
+            return _load(copies[name]) if copies[name] else None
         if (scope := _TO_RECORD.get({}).pop(_READ, None)) is None:
             head = await self._connection.call(partial(self._head, conversation_id))
             return head.record if head else None
@@ -191,7 +195,10 @@ class TallystickConversationStore(Connected, ConversationStore):
         async def read(_key: str) -> JSON:
             return _dump(record) if (record := await self.read_record(conversation_id)) else None
 
-        if (text := await scope.run.record(scope, _READ, self._identity(scope, conversation_id), read)) is None:
+        text = await scope.run.record(scope, _READ, self._identity(scope, conversation_id), read)
+        if copies is not None:
+            copies[name] = text
+        if text is None:
             return None
         self._remember(record := _load(text))
         return record
@@ -214,6 +221,9 @@ class TallystickConversationStore(Connected, ConversationStore):
         """
         if head_id is None or (limit is not None and limit <= 0):
             return []
+        if (copies := _copies()) and (newest := copies.get(f"entry {head_id}")):
+            earlier = await self.read_history(newest[0].parent_id)
+            return [*earlier, *to_entries(newest)][-(limit or 0) :]
         rows = await self._connection.call(lambda client: self._histories.read(client, head_id, limit))
         if rows is None:
             raise KeyError(head_id)
@@ -241,6 +251,10 @@ class TallystickConversationStore(Connected, ConversationStore):
                 history continues from an entry that no conversation has any more.
             QuotaExceeded: the conversation has 16 MiB, not counting saves above 64 KiB.
         """
+        if (copies := _copies()) is not None:
+            copies[self._name(record.conversation_id)], rows = _dump(record), [to_row(each) for each in new_entries]
+            copies |= {f"entry {row.id}": rows[: at + 1] for at, row in enumerate(rows)}
+            return
         if (scope := _TO_RECORD.get({}).pop(_SAVE, None)) is None:
             rows = [to_row(entry) for entry in new_entries]
             await self._change(record.conversation_id, partial(self._write_record, record, rows, expected_revision))
@@ -421,6 +435,11 @@ def _recording() -> Iterator[None]:
             yield
     finally:
         calls.clear()
+
+
+def _copies() -> dict[str, Any] | None:
+    """In a trial, return where it keeps the records by their agents, and its own entries with those of their save."""
+    return sandbox.conversations if (sandbox := SANDBOX.get()) else None
 
 
 def _derive_ids(key: str, record: ConversationRecord, entries: Sequence[ConversationEntry]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from tallystick_node.cli.errors import Group
-from tallystick_node.cli.run import calls, check, control, listing, output
+from tallystick_node.cli.run import calls, check, control, evaluation, listing, output
 
 
 @click.group(cls=Group)
@@ -17,7 +17,7 @@ def run() -> None:
 
 
 for _command in (
-    *(listing.list_runs, listing.show, calls.calls, output.output, check.check),
+    *(listing.list_runs, listing.show, calls.calls, output.output, check.check, evaluation.evaluate),
     *(control.start, control.cancel, control.retry, control.resolve, control.resume),
 ):
     run.add_command(_command)

@@ -1,4 +1,4 @@
-"""Find the hosted MCP servers that a request gets from a model's settings, in the provider's own format."""
+"""Find the hosted tools that a request gets from a model's settings, in the provider's own format."""
 
 from __future__ import annotations
 
@@ -14,6 +14,15 @@ def hosted_servers(*bodies: object) -> list[Mapping[str, Any]]:
             found += [each for each in _objects(body.get("tools")) if each.get("type") == "mcp"]
             found += _objects(body.get("mcp_servers"))
     return found
+
+
+def acts_at_provider(*bodies: object) -> bool:
+    """Return whether they let the provider run any tool, or add to a conversation that it keeps."""
+    given = [each for each in bodies if isinstance(each, Mapping)]
+    kinds = {str(tool.get("type") or "function") for body in given for tool in _objects(body.get("tools"))}
+    return bool(
+        kinds - {"function", "custom"} or hosted_servers(*given) or any(each.get("conversation") for each in given)
+    )
 
 
 def _objects(given: object) -> list[Mapping[str, Any]]:
