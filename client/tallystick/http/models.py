@@ -234,6 +234,7 @@ class Run(RunSummary):
     result: Any
     error: str | None
     warnings: list[str]
+    versions: list[str]
 
 
 class Question(TypedDict):

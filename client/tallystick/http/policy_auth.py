@@ -39,7 +39,7 @@ _SHOWN: Final[Mapping[Reads, tuple[str, ...]]] = {
 
 _EMPTY: Final[Record] = (
     {"detail": "", "recoveries": 0, "usage": {}}
-    | dict.fromkeys(("warnings", "questions", "resolve_commands"), ())
+    | dict.fromkeys(("warnings", "versions", "questions", "resolve_commands"), ())
     | dict.fromkeys(("checkpoint", "parent", "arguments", "result", "error", "divergence"))
 )
 """The values of hidden members that the OpenAPI document requires."""

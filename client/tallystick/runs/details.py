@@ -14,12 +14,13 @@ import hashlib
 import logging
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
+import orjson
 
 from tallystick._model.json import decode, dumps
 from tallystick._model.log import MAIN, Consistency
@@ -62,6 +63,8 @@ _LEAST_PREFIX_BYTES: Final = 8
 _BASE_OVERHEAD_BYTES: Final = 1024
 _TOOL_LISTS: Final = frozenset({"tools", "mcp_servers"})
 _SETTINGS_DEPTH: Final = 6
+_MESSAGES_DEPTH: Final = 3
+"""A list of messages is an argument, or is among the `**kwargs`."""
 _USAGE_NAMES: Final = 32
 _CHECKED_BASES: Final = 8
 """An execution builds on the earlier requests of the functions that were called last, since each costs two reads."""
@@ -128,8 +131,8 @@ def pack(text: bytes, base: bytes = b"") -> tuple[int, bytes]:
     while kept < most:
         middle = (kept + most + 1) // 2
         kept, most = (middle, most) if text.startswith(view[kept:middle], kept) else (kept, middle - 1)
-    is_long = int(len(base) - kept > _LONG_BYTES)
-    options = {zstd.CompressionParameter.enable_long_distance_matching: is_long} if is_long else None
+    is_long = len(base) - kept > _LONG_BYTES
+    options: dict[int, int] = {zstd.CompressionParameter.enable_long_distance_matching: 1} if is_long else {}
     return kept, zstd.compress(text[kept:], options=options, zstd_dict=_prefix(base, kept))
 
 
@@ -156,7 +159,7 @@ def without_access(value: Any, depth: int = 0) -> Any:
     """Return a request without the headers and credentials among its settings and tools. Messages stay as they are."""
     if not isinstance(value, dict) or depth > _SETTINGS_DEPTH:
         return value
-    kept = {}
+    kept: dict[str, object] = {}
     for key, item in value.items():
         if key in _TOOL_LISTS and isinstance(item, list | tuple):
             kept[key] = [without_access(each, depth + 1) for each in item]
@@ -196,6 +199,7 @@ class _Request:
     Attributes:
         count, first: how many requests precede it in its chain, and where the first of them is.
         step: the one with which it was sent.
+        clean: the hashes of its parts in which redaction has found nothing.
     """
 
     label: str
@@ -204,6 +208,7 @@ class _Request:
     base: _Request | None = None
     count: int = 0
     step: str = ""
+    clean: Container[int] = ()
     place: _Place | None = None
     first: _Place | None = None
 
@@ -275,18 +280,42 @@ class Recorder:
         if not self.has_requests:
             return
         try:
-            self._requests[name] = self._packed(label, self.text(without_access(request())))
+            self._requests[name] = self._request_of(label, dumps(without_access(request())))
         except Exception:  # noqa: BLE001 - the serializer of a framework's object may raise anything
             logger.debug("the request of %s isn't recorded", label)
             self._requests[name] = _Request(label, Delta(problem=_NOT_JSON))
 
     def text(self, value: object) -> bytes:
         """Return JSON text without the client's secrets and without those of known kinds, whatever `redact` says."""
-        text, guard = dumps(value), self._calls.guard
+        return self._redacted(dumps(value))
+
+    def _redacted(self, text: bytes) -> bytes:
+        guard = self._calls.guard
         return KNOWN_KINDS.json(guard.redaction.json(text, keep_types=True) if guard else text, keep_types=True)
 
-    def _packed(self, label: str, text: bytes) -> _Request:
-        base = (self._bases or {}).get(label)
+    def _request_of(self, label: str, text: bytes) -> _Request:
+        """Redaction is slow if a text may have a secret, so it then looks only at the messages that are new."""
+        base, guard, clean = (self._bases or {}).get(label), self._calls.guard, set[int]()
+        learned, known = guard.redaction.learned if guard else 0, base.clean if base else ()
+
+        def redacted(value: Any, depth: int) -> object:
+            if isinstance(value, list) and depth:
+                return [redacted(each, 0) for each in value]
+            if isinstance(value, dict) and depth:
+                return {orjson.loads(self.text(key)): redacted(each, depth - 1) for key, each in value.items()}
+            part = orjson.dumps(value)
+            mark = hash((part, learned))
+            if (result := part if mark in known else self._redacted(part)) is part:
+                clean.add(mark)
+            return orjson.Fragment(result)
+
+        if KNOWN_KINDS.may_change(text) or (guard and guard.redaction.may_change(text)):
+            text = dumps(redacted(orjson.loads(text), _MESSAGES_DEPTH))
+        request = self._packed(label, text, base)
+        request.clean = clean
+        return request
+
+    def _packed(self, label: str, text: bytes, base: _Request | None) -> _Request:
         # Once a conversation has something that is too large, each further turn has it too.
         for is_cut in (True,) if base and base.delta.problem else (False, True):
             whole, text = text, dumps(_cut(decode(text))) if is_cut else text

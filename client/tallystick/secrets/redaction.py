@@ -71,10 +71,13 @@ class Redaction:
 
     Args:
         kinds: also remove tokens, private keys and AWS key ids.
+
+    Attributes:
+        learned: how many values it has been given. What was redacted at a lower count may still have a secret.
     """
 
     def __init__(self, *, kinds: bool) -> None:
-        self._kinds = kinds
+        self._kinds, self.learned = kinds, 0
         self._remembered: dict[str, tuple[_Needle, ...]] = {}
         self._needles: tuple[_Needle, ...] = ()
 
@@ -88,6 +91,7 @@ class Redaction:
             if len(self._remembered) > REMEMBERED:
                 del self._remembered[next(iter(self._remembered))]
             self._needles = tuple(needle for each in self._remembered.values() for needle in each)
+            self.learned += 1
 
     def text(self, text: str) -> str:
         """Return a text without secrets."""
@@ -120,9 +124,7 @@ class Redaction:
 
     def json(self, text: bytes, *, keep_types: bool = False) -> bytes:
         """Do the same as `value` for JSON text. It is decoded only if it may have a secret."""
-        is_opaque = any(each in text for each in _OPAQUE)
-        needles = self._needles if is_opaque else [each for each in self._needles if each.in_json in text]
-        kinds = self._kinds and (is_opaque or any(each in text for each in _KIND_SIGNS))
+        needles, kinds = self._sought_in(text)
         if not (needles or kinds):
             return text
         try:
@@ -131,6 +133,15 @@ class Redaction:
             raise Invalid("not JSON: a value that was given as JSON text", reason=Reason.INVALID_JSON) from None
         redacted = _Pass(needles, kinds, keep_types).value(value)
         return text if redacted == value else dumps(redacted)
+
+    def may_change(self, text: bytes) -> bool:
+        """Return False if `json` would return this JSON text without decoding it."""
+        return any(self._sought_in(text))
+
+    def _sought_in(self, text: bytes) -> tuple[Sequence[_Needle], bool]:
+        is_opaque = any(each in text for each in _OPAQUE)
+        needles = self._needles if is_opaque else [each for each in self._needles if each.in_json in text]
+        return needles, self._kinds and (is_opaque or any(each in text for each in _KIND_SIGNS))
 
 
 def _needles_of(reference: str, value: str) -> tuple[_Needle, ...]:

@@ -20,7 +20,7 @@ from tests.wait import until
 NAME, CHAT = "chat/ann/1", "agents/chat%2Fann%2F1"
 
 
-@tallystick.step(name="policy_look_up", once_per="account")
+@tallystick.model_call(name="policy_look_up", once_per="account")  # Its request is recorded, and stays hidden too.
 async def look_up(account):
     await tallystick.emit("looking")
     return "internal result"
@@ -103,7 +103,7 @@ async def test_every_route_needs_a_login_and_one_of_her_agents(http):
 async def test_she_reads_her_state_output_and_status_and_nothing_internal(http, client, folder):
     async with (
         tallystick.connect(folder, namespace=client.namespace, actor="internal-worker", timeout_s=60) as staff,
-        staff.worker(turn),
+        staff.worker(turn, version="internal-version"),
     ):
         await say(http, "1")
         await staff.agent(NAME).start(turn, "fail", note="internal note", id="2")

@@ -64,6 +64,7 @@ class FromCall:
         self.replaced: Final = {each.name: each for retry in self._retries for each in self._replaced_by(retry)}
         self._first_names: dict[str, str] = {}
         self._new_names: dict[str, str] = {}
+        self._allowed: set[str] = set()
         for name, stored in self.replaced.items():
             while name in self.replaced:
                 name = name_again(name)
@@ -137,8 +138,13 @@ class FromCall:
         replay, scope, own_id = self._replay, call.caller.scope, digest_of(call.name)
         if call.once_step:
             await self._check_once(call)
+        # A tool that asks for its approval is called again at the same place, and one decision covers both calls.
+        is_tool = call.step is not None and call.step.step.is_tool
+        same = digest_of([scope.id, call.label, call.step.identity]) if call.step and is_tool else own_id
+        if own_id in replay.journal.decisions.allow:
+            self._allowed.add(same)
         is_known = call.has_outcome or replay.stored.find(call.name) or call.name in self._first_names
-        if is_known or not _is_guarded(call) or own_id in replay.journal.decisions.allow:
+        if is_known or same in self._allowed or not _is_guarded(call):
             return
         label = stored_label(call.label)
         earlier = [

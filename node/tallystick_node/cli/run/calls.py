@@ -26,9 +26,9 @@ _OUTCOME_CHARS: Final = 60
 @click.option("--requests", "with_requests", is_flag=True, help="With --json, include every request in the list.")
 @connection_options
 def calls(connection: Connection, name: str, run_id: str, index: int | None, *, with_requests: bool) -> None:
-    """List the calls of a run in order, or show the call with an INDEX in full.
+    """List the calls of a run in order, or show one in full.
 
-    The calls inside a step are indented below it. A single call is shown with its whole result, and a model call with
+    The calls inside a step are indented below it. With INDEX, that call is shown with its result, and a model call with
     its request. With --json, the list has one line for each call.
 
     \b
