@@ -63,6 +63,7 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
     },
     "Steps, questions and leases": {
         "tallystick.runs.large_results": "RESULT_BYTES",
+        "tallystick.runs.details": "REQUEST_BYTES ADDED_BYTES CUT_CHARS CHAIN_S CHAIN_REQUESTS BASES_BYTES",
         "tallystick.runs.questions": "QUESTION_BYTES ID_CHARS",
         _CORE: """STEP_RESULT_BYTES STEP_ERROR_BYTES STEP_DIGEST_BYTES STEP_ATTEMPTS LEASE_TTL_MIN_MS LEASE_TTL_MAX_MS
             LEASES_HELD HOLDER_BYTES""",
@@ -83,6 +84,7 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
         "tallystick.workflows.delays": "STORED_PAUSE_S NEWER_CODE_S",
         "tallystick.workflows.cancellation": "THREAD_STEPS_S SLOW_REPLAY_S",
         "tallystick.workflows.ending": "LAST_ATTEMPTS_S",
+        "tallystick.workflows.worker": "VERSION_CHARS",
         "tallystick.workflows.store": "LONGEST_S",
         "tallystick.workflows.execution": "WAITING_S",
         "tallystick.workflows.decorator": "MAX_RECOVERIES",

@@ -180,3 +180,39 @@ def test_a_run_shows_its_warning_and_a_person_decides_about_its_hold(tab, client
         page.get_by_role("radio", name="Keep").click()
         button(page, "Decide").click()
         assert handle.result(timeout_s=60) == ["first", 1]
+
+
+REPLIES = []
+
+
+@tallystick.model_call(identified_by=())
+def advise(messages, system, model):
+    return REPLIES.pop(0)
+
+
+@tallystick.workflow
+def advice(agent, question):
+    return advise([{"role": "user", "content": question}], "Be brief.", "small")
+
+
+def test_a_request_is_shown_as_a_conversation_and_tried_again_beside_its_original(tab, client):
+    REPLIES[:] = ["No refund.", "A full refund."]
+    with client.worker(advice, version="v7"):
+        client.agent("advisor").start(advice, HOSTILE).result()
+        page = tab.open(agent_path(client.namespace, "advisor"))
+        expect(region(page, "Run").locator(".ts-figures")).to_contain_text("v7version")
+        dialog = begin(page, "Request")
+        expect(dialog.locator(".ts-mine")).to_contain_text(HOSTILE_SHOWN)
+        dialog.locator("summary", has_text="System").click()
+        for words in ("Be brief.", "small", "No refund."):
+            expect(dialog.get_by_text(words)).to_be_visible()
+        tab.screenshots("request")
+        dialog.get_by_role("textbox", name="New agent for the trial").fill("trial/advisor")
+        finish(dialog, "Try again from here")
+        expect(region(page, "Trial")).to_contain_text("A full refund.")
+    expect(region(page, "Trial")).to_contain_text("differs")
+    expect(region(page, "Original")).to_contain_text("No refund.")
+    expect(page.locator(".ts-page img")).to_have_count(0)
+    tab.screenshots("trial")
+    region(page, "Original").get_by_role("link").click()
+    expect(button(page, "Request")).to_be_visible()

@@ -4088,7 +4088,7 @@ class SyncRunHandle[ResultT]:
         """
         self._portal.run(self._inner.cancel(force=force, descendants=descendants))
 
-    def retry(self) -> None:
+    def retry(self, *, from_call: RunCall | int | str | None = None) -> None:
         """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
 
         A held run is replayed at once, and is held again if the code still differs. One that is held inside a step
@@ -4115,13 +4115,25 @@ class SyncRunHandle[ResultT]:
         those of the later items, so the run is held until you answer `repeat`.
 
         With unchanged code, a retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child
-        that it needs, or has raised its own error because of a stored result. Start a new run in those cases.
+        that it needs, or has raised its own error because of a stored result. Use `from_call` or start a new run then.
+
+        Example:
+            run.retry(from_call=(run.calls())[3])
+
+        Args:
+            from_call: A call of a failed run to make again, because its stored result was valid but bad. Pass an item
+                of `calls`, its index or its id. The steps around it run again too, and nothing is undone. Later steps
+                keep their outcomes if they are equal, and later questions are asked again. So is a model, if its
+                request differs or belongs to the same turn of a framework. The run is held before any other step that
+                it has already made with other arguments.
 
         Raises:
-            Conflict: `RUN_CONFLICT`, the run has neither failed nor is held.
+            Conflict: `RUN_CONFLICT`, the run has neither failed nor is held. With `from_call`, it must have failed.
+            Invalid: `from_call` is no call of the run, or can't be made again. That applies to a wait, to a write, to a
+                step with `effect_key` or `once_per`, to a graph, and to the calls inside those.
             Compacted: retention has removed a state that the run had read.
         """
-        self._portal.run(self._inner.retry())
+        self._portal.run(self._inner.retry(from_call=from_call))
 
     def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None) -> None:
         """Let a held run pass the difference between the code and its history that `RunInfo.divergence` describes.

@@ -16,7 +16,7 @@ Read `replay.py` first: it has the path that every call takes. Then read `journa
 The other modules, from the program down to the nodes:
 
     the decorator   step_decorator, step_function, step_types, state
-    its values      json_conversion, shapes, losses, previews
+    its values      json_conversion, shapes, losses, previews, details (requests and usage)
     its attempts    retry, http_errors, step_clock
     a run           lifecycle (begins and ends it), scope, current, threads, lanes, forks, lease, pause, tracing,
                     unrecorded (what it refuses), pitfalls, unsaved_turns and dry_runs (warnings)

@@ -299,7 +299,7 @@ class EndStepRequest(_message.Message):
     """the step's arguments in short, for people; at most 800 bytes"""
     details: _builtins.bytes
     """What else a client shows about the call, such as its request to a model; at most 384 KiB. The nodes don't read it.
-    It is left out if the entry has no room for it, or if a node is of 0.4.0.
+    It is left out if the entry has no space for it, or if a node is of 0.4.0.
     """
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...

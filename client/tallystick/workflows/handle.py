@@ -35,7 +35,7 @@ from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
 from tallystick.workflows.hold_question import HoldQuestion
-from tallystick.workflows.run_calls import RunCall, read_calls
+from tallystick.workflows.run_calls import RunCall, call_to_repeat, read_calls
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
@@ -302,7 +302,7 @@ class RunHandle[ResultT]:
 
         await recorded("run.cancel", [self._agent, self._id, force, *(["descendants"] if descendants else [])], write)
 
-    async def retry(self) -> None:
+    async def retry(self, *, from_call: RunCall | int | str | None = None) -> None:
         """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
 
         A held run is replayed at once, and is held again if the code still differs. One that is held inside a step
@@ -329,10 +329,22 @@ class RunHandle[ResultT]:
         those of the later items, so the run is held until you answer `repeat`.
 
         With unchanged code, a retry fails in the same way again if the run has raised `GiveUp`, has cancelled a child
-        that it needs, or has raised its own error because of a stored result. Start a new run in those cases.
+        that it needs, or has raised its own error because of a stored result. Use `from_call` or start a new run then.
+
+        Example:
+            await run.retry(from_call=(await run.calls())[3])
+
+        Args:
+            from_call: A call of a failed run to make again, because its stored result was valid but bad. Pass an item
+                of `calls`, its index or its id. The steps around it run again too, and nothing is undone. Later steps
+                keep their outcomes if they are equal, and later questions are asked again. So is a model, if its
+                request differs or belongs to the same turn of a framework. The run is held before any other step that
+                it has already made with other arguments.
 
         Raises:
-            Conflict: `RUN_CONFLICT`, the run has neither failed nor is held.
+            Conflict: `RUN_CONFLICT`, the run has neither failed nor is held. With `from_call`, it must have failed.
+            Invalid: `from_call` is no call of the run, or can't be made again. That applies to a wait, to a write, to a
+                step with `effect_key` or `once_per`, to a graph, and to the calls inside those.
             Compacted: retention has removed a state that the run had read.
         """
         store = self._store
@@ -342,10 +354,14 @@ class RunHandle[ResultT]:
 
         async def write(_key: str) -> None:
             run = (await store.get(self._agent, self._id, is_brief=True)).run
-            await store.retry_or_wake(run, retries)
+            if from_call is None:
+                await store.retry_or_wake(run, retries)
+            elif run.retries <= retries:
+                await store.retry(self._agent, self._id, retries, from_call=await call_to_repeat(store, run, from_call))
 
         retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
-        await recorded("run.retry", [self._agent, self._id], write)
+        chosen = [] if from_call is None else [from_call.id if isinstance(from_call, RunCall) else from_call]
+        await recorded("run.retry", [self._agent, self._id, *chosen], write)
 
     async def resolve(
         self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 from msgspec import Struct, field
 
-from tallystick import JSON, Client, RunInfo, RunStatus
+from tallystick import JSON, Client, RunCall, RunInfo, RunStatus
 from tallystick._model.json import decode
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.stored_errors import stored_error_text
@@ -82,7 +82,9 @@ async def read_details(client: Client, agent: str, run_id: str) -> Details:
     """Return one run."""
     found = await store_of(client).get(agent, run_id)
     info = info_of(found.run, found.now_unix_ms, is_paused=found.is_paused)
-    info = replace(info, warnings=await store_of(client).warnings(found.run))
+    info = replace(
+        info, warnings=await store_of(client).warnings(found.run), versions=await store_of(client).versions(found.run)
+    )
     arguments, outcome = _arguments_text(as_written(found.run.arguments)), as_written(found.run.result)
     if info.status is not RunStatus.FAILED:
         return Details(info, arguments, "" if outcome is None else value_text(outcome))
@@ -105,6 +107,16 @@ def value_text(value: JSON) -> str:
     if (payload := payload_reference(value)) is not None:
         return f"[{formats.size(payload.size_bytes)} in a payload]"
     return formats.whole(value)
+
+
+def call_title(call: RunCall) -> str:
+    """Return a call's index and name. Marks show how many steps are around it."""
+    return formats.line(f"{call.index}  {'↳ ' * call.depth}{call.name}")
+
+
+def call_outcome(call: RunCall) -> str:
+    """Return a call's error or result; "" if it has neither."""
+    return call.error or ("" if call.result is None else f"→ {formats.whole(call.result)}")
 
 
 def _arguments_text(stored: JSON) -> str:

@@ -5,7 +5,7 @@ from agents import Agent, ModelSettings, Usage, function_tool
 from agents.testing import ScriptedModel, assistant_message, function_call
 
 from tallystick.integrations.openai_agents import run_agent, run_agent_streamed
-from tests.integrations.recorded_requests import check_requests, look_up
+from tests.integrations.recorded_requests import RETRIES, check_requests, check_retry_from_reply, look_up, pay
 
 
 @pytest.mark.slow
@@ -26,3 +26,18 @@ def test_requests_are_recorded(run):
 
     request = next(each.request for each in check_requests(body) if each.kind == "model")
     assert [each["name"] for each in request["tools"]] == ["look_up", "transfer_to_expert"]
+
+
+@pytest.mark.slow
+@RETRIES
+def test_a_retry_from_a_reply_pays_nothing_twice_unasked(amounts, decision, approvals):
+    async def is_large(_context, arguments, _call_id):
+        return arguments["amount"] >= 50
+
+    async def turn(_agent):
+        return (await run_agent(bot, "Refund it.")).final_output
+
+    first, second = ([function_call("pay", {"amount": each}, call_id=f"c{at}")] for at, each in enumerate(amounts))
+    model = ScriptedModel([first, [assistant_message("bad")], second, [assistant_message("good")]])
+    bot = Agent("bot", model=model, tools=[function_tool(pay, needs_approval=is_large)])
+    check_retry_from_reply(turn, amounts, decision, approvals)

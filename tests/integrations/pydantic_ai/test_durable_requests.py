@@ -1,11 +1,11 @@
 """A run records what Pydantic AI sends to its model."""
 
 import pytest
-from pydantic_ai import Agent, BinaryContent, ModelResponse, TextPart, ToolCallPart
+from pydantic_ai import Agent, ApprovalRequired, BinaryContent, ModelResponse, RunContext, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 from tallystick.integrations.pydantic_ai import TallystickDurability
-from tests.integrations.recorded_requests import check_requests, look_up
+from tests.integrations.recorded_requests import RETRIES, check_requests, check_retry_from_reply, look_up, pay
 
 pytestmark = pytest.mark.slow
 
@@ -24,3 +24,23 @@ def test_requests_are_recorded():
     calls = check_requests(body)
     assert [each.name for each in calls if each.kind != "store"] == ["model/bot", "tool/look_up", "model/bot"]
     assert calls[0].request["instructions"] == "Be brief."
+
+
+@RETRIES
+def test_a_retry_from_a_reply_pays_nothing_twice_unasked(amounts, decision, approvals):
+    first, second = ([ToolCallPart("refund", {"amount": each})] for each in amounts)
+    replies = [first, [TextPart("bad")], second, [TextPart("good")]]
+
+    async def reply(_messages, _info):
+        return ModelResponse(replies.pop(0))
+
+    async def refund(ctx: RunContext, amount: int) -> str:
+        if amount >= 50 and not ctx.tool_call_approved:
+            raise ApprovalRequired
+        return await pay(amount)
+
+    async def turn(_agent):
+        return (await bot.run("Refund it.")).output
+
+    bot = Agent(FunctionModel(reply), name="bot", tools=[refund], capabilities=[TallystickDurability()])
+    check_retry_from_reply(turn, amounts, decision, approvals)

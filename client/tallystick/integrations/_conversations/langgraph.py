@@ -55,7 +55,7 @@ async def read(source: Source) -> Conversation | None:
     stored, is_complete = await _value(client, state), True
     if _CHANNEL not in channels and _CHANNEL in checkpoint["channel_versions"]:
         stored, is_complete = await _replayed(source)
-    messages = [message for each in stored for message in _messages(each)]
+    messages = [message for each in stored for message in chat_messages(each)]
     return Conversation("LangGraph", messages, note="" if is_complete else _REMOVED, values=values)
 
 
@@ -118,7 +118,8 @@ def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [] if value is None else [value]
 
 
-def _messages(stored: Any) -> Iterable[Message]:
+def chat_messages(stored: Any) -> Iterable[Message]:
+    """Yield the messages for one of LangChain, or of a chat API."""
     match stored:
         case {"content": content}:
             kind = str(stored.get("role") or stored.get("type") or "message")

@@ -41,11 +41,12 @@ async def of_openai_agents(source: Source) -> Conversation | None:
     if not state["items"] or not all(len(each) == 1 and _TAG.fullmatch(*each) for each in entries):
         return None
     items = await _session_items.newest(source.client, entries, state.get("blocks", ()), source.limit + 1)
-    messages = [message for item in items for message in _openai_messages(item)]
+    messages = [message for item in items for message in openai_messages(item)]
     return Conversation("OpenAI Agents SDK", messages, has_earlier=len(items) > source.limit)
 
 
-def _openai_messages(item: Any) -> Iterable[Message]:
+def openai_messages(item: Any) -> Iterable[Message]:
+    """Yield the messages for an item of OpenAI's Responses API."""
     kind = str(item.get("type", "item"))
     if "role" in item:
         yield from of_blocks(item["role"], item.get("content"))
@@ -74,10 +75,11 @@ async def of_pydantic_ai(source: Source) -> Conversation | None:
         entry_id, text = rows.pop(entry_id)
         texts.append(text)
     parts = [part for text in reversed(texts) for part in json.loads(text)["parts"]]
-    return Conversation("Pydantic AI", [_pydantic_message(part) for part in parts])
+    return Conversation("Pydantic AI", [pydantic_message(part) for part in parts])
 
 
-def _pydantic_message(part: dict[str, Any]) -> Message:
+def pydantic_message(part: dict[str, Any]) -> Message:
+    """Return the message for a part of Pydantic AI."""
     kind = part["part_kind"]
     if kind.endswith("tool-call"):
         return said("tool call", part.get("args"), part.get("tool_name"))

@@ -523,7 +523,8 @@ class Loop:
         """Return whether the next call at this place will get a stored result."""
         scope, digest = _scope(), self._digest(label, place)
         name = call_name(scope.run.name, label, digest, scope.counts.lowest_free(digest))
-        return scope.run.replay.has_result(name) and not (self.end and self.end.is_made_again(name))
+        is_made_again = (self.end and self.end.is_made_again(name)) or _is_superseded(label, name)
+        return scope.run.replay.has_result(name) and not is_made_again
 
     def replays_outcome(self, label: str, place: JSON) -> bool:
         """Return whether the next call at this place will get a stored result or a stored error."""
@@ -563,8 +564,7 @@ class Loop:
         was_asked, name = self.has_begun(f"approval/{tool}", place), self._first_name(f"tool/{tool}", place)
         made = None if was_asked else self._stored(f"tool/{tool}", place)
         is_made = made and made.step and made.step.is_completed
-        again, earlier = _scope().run.replay.from_call, self._stored(f"tool/{tool}", place)
-        is_past = was_asked or digest_of(name) in _scope().asked or (again and earlier and again.supersedes(earlier))
+        is_past = was_asked or digest_of(name) in _scope().asked or _is_superseded(f"tool/{tool}", name)
         if (is_made or has_taken_key(_scope(), name)) and not is_past:
             if _scope().run.replay.retries and not is_made:
                 message = (
@@ -588,6 +588,13 @@ class Loop:
         call = partial(self.call, on_outcome=lambda answer: self._answers.update({str(place): answer}))
         answer = await call(f"approval/{tool}", place, ask, ONE_ATTEMPT, may_suspend=True, only_asks=True)
         return answer is True
+
+
+def _is_superseded(label: str, name: str) -> bool:
+    """Return whether a retry from an earlier call may give the tool call of this name other arguments."""
+    replay = _scope().run.replay
+    stored = replay.stored.find(name) if replay.from_call and label.startswith("tool/") else None
+    return bool(stored and replay.from_call and replay.from_call.supersedes(stored))
 
 
 def with_inherited(options: LoopOptions) -> LoopOptions:

@@ -209,10 +209,21 @@ async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool
 @_OPTIONAL_ID
 @selection_options
 @click.option("--children", is_flag=True, help="Let filters also select runs that failed while their parent was open.")
+@click.option(
+    "--from-call", type=click.IntRange(0), metavar="INDEX",
+    help="Make this call again, although its result is stored. `tallystick run calls` shows the index.",
+)  # fmt: skip
 @YES
 @connection_options
 def retry(
-    connection: Connection, name: str | None, run_id: str | None, selection: Selection, *, children: bool, yes: bool
+    connection: Connection,
+    name: str | None,
+    run_id: str | None,
+    selection: Selection,
+    from_call: int | None,
+    *,
+    children: bool,
+    yes: bool,
 ) -> None:
     """Queue a failed or held run again, or all runs that filters select.
 
@@ -234,16 +245,18 @@ def retry(
         await (store.wake(run.agent, run.hold) if run.is_held else store.retry(run.agent, run.id, run.retries))
 
     if single := selection.single(name, run_id):
-        asyncio.run(_retry(connection, *single))
+        asyncio.run(_retry(connection, *single, from_call))
+    elif from_call is not None:
+        raise click.UsageError("--from-call needs the agent and the id of one run")
     else:
         statuses = ("failed", "held") if selection.statuses or selection.divergence else ("failed",)
         asyncio.run(change_all(connection, selection.among(*statuses), "Retry", change, yes=yes, children=children))
 
 
-async def _retry(connection: Connection, name: str, run_id: str) -> None:
+async def _retry(connection: Connection, name: str, run_id: str, from_call: int | None = None) -> None:
     async with connection.open() as client:
         handle = client.agent(name).get_run(run_id)
-        await handle.retry()
+        await handle.retry(from_call=from_call)
         await _report(connection, handle)
 
 

@@ -12,7 +12,7 @@ from nicegui import ui
 
 from tallystick import Agent, Question, RunInfo, Step
 from tallystick_node.console import formats, limits
-from tallystick_node.console.actions import agent_dialog, answer_dialog, run_dialog, state_dialog
+from tallystick_node.console.actions import agent_dialog, answer_dialog, call_dialog, run_dialog, state_dialog
 from tallystick_node.console.actions.dialog import PAUSES, ActionDialog, open_dialog
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import muted, tag
@@ -65,6 +65,12 @@ def run_buttons(
 
     for label, action in () if view.read_only else actions.items():
         _button(view, agent.name, label, partial(act, action))
+
+
+def call_button(view: View, agent: Agent, run_id: str, label: str, call_id: str = "", *, may_fork: bool) -> None:
+    """Draw the button that shows the calls of a run, beginning with one of them."""
+    action = partial(call_dialog.show, agent, run_id, call_id, may_fork and not view.read_only)
+    _button(view, agent.name, label, action).classes("self-start")
 
 
 def retry_button(view: View, label: str, runs: Sequence[RunInfo], on_done: Callable[[], object]) -> None:

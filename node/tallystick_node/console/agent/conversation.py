@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from copy import replace
 from typing import Any, Final
 
 from nicegui import ui
@@ -81,13 +82,24 @@ class ConversationBox:
             self._show_groups([])
             return False
         earlier = "Earlier messages are left out. Select an earlier point in the log to see them."
-        self._heading.text = f"Conversation of {found.framework}" if found.framework else "Conversation"
+        self._show(found, f"Conversation of {found.framework}" if found.framework else "Conversation", earlier)
+        return True
+
+    def show_request(self, found: Conversation) -> None:
+        """Show what a model was given. Of a long request, it keeps the instructions and the newest messages."""
+        newest = found.messages[-limits.CONVERSATION_MESSAGES :]
+        first = [each for each in found.messages[: -len(newest)][:1] if each.role == "system"]
+        found = replace(found, messages=first + newest, has_earlier=len(first + newest) < len(found.messages))
+        self._box.visible = True
+        self._show(found, "Request", "Earlier messages are left out. `tallystick run calls` prints them all.")
+
+    def _show(self, found: Conversation, title: str, earlier: str) -> None:
+        self._heading.text = title
         self._note.text = formats.visible(f"{found.note} {earlier if found.has_earlier else ''}".strip())
         self._note.visible = bool(self._note.text)
         values = itertools.islice(found.values.items(), limits.CONVERSATION_MESSAGES)
         messages = [*found.messages, *(Message(f"value of {name}", value) for name, value in values)]
         self._show_groups(groups_of(messages))
-        return True
 
     def _show_groups(self, groups: list[tuple[Message, ...]]) -> None:
         """A row is known by its first message, so it stays unfolded while messages join it or older ones leave."""

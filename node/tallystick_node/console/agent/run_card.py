@@ -16,11 +16,13 @@ from nicegui import ui
 from tallystick import RunInfo, Step, StepStatus
 from tallystick._model.json import to_time
 from tallystick._model.step_names import run_step_of
+from tallystick.workflows.values import TRIAL
 from tallystick_node.console import formats, limits, paths
-from tallystick_node.console.actions import run_buttons, settle_button
+from tallystick_node.console.actions import call_button, run_buttons, settle_button
 from tallystick_node.console.agent import runs
 from tallystick_node.console.agent.log_reads import Head
 from tallystick_node.console.agent.runs import Attempt, Outcome, Run, Steps, unix_ms
+from tallystick_node.console.agent.trial import TrialBox
 from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.view import Job
 from tallystick_node.console.widgets import (
@@ -92,7 +94,7 @@ def step_lane(
 
     is_timed = is_running or (bool(last.ended_seq or cut_ms) and not runs.is_wait(last.name))
     failed = failed_attempt(attempts)
-    error, (result, preview) = outcomes[failed.ended_seq].text if failed else "", outcomes[last.ended_seq]
+    error, (result, preview, _) = outcomes[failed.ended_seq].text if failed else "", outcomes[last.ended_seq]
     return Lane(
         runs.label(last.name),
         status(last),
@@ -138,6 +140,7 @@ class RunCard:
         self._origin_ms = run.begun_ms
         self._top: KeyedRows[tuple[Callable[..., object], tuple[object, ...]]] = KeyedRows(lambda row: row[0](*row[1]))
         self._top.box.classes(replace="ts-facts ts-top").props(remove="role")
+        self._trial = TrialBox(visit.agent) if run.info and run.info.workflow.startswith(TRIAL) else None
         with ui.element().classes("ts-waterfall") as self._chart:
             with ui.element().classes("ts-lane ts-axis ts-muted ts-small"):
                 ui.label("Steps")
@@ -177,9 +180,11 @@ class RunCard:
         for child in sorted(self._children, key=lambda each: each.status == "done")[: limits.RUN_STEPS]:
             lanes[f"{child.agent} {child.id}"] = child_lane(child, agent.namespace, now_ms)
         self._show_top(run, now_ms)
-        self._show_lanes(run, lanes, now_ms)
+        self._show_lanes(run, {} if self._trial else lanes, now_ms)  # The only step of a trial stores its outcome.
         self._remark.text = _remark(steps, len(self._children))
         self._remark.visible = bool(self._remark.text)
+        if info is not None and self._trial is not None:
+            await self._trial.show(info)
         if info is not None and (self._stream is None or self._stream[0] != info.retries):
             self.close()
             with self._problems.clear():
@@ -198,9 +203,14 @@ class RunCard:
         lane = replace(lane, note=" · ".join(filter(None, (lane.note, usage))))
         if lane.status == "outcome unknown" and isinstance(last := attempts[-1], Step):
             return replace(lane, extra=partial(settle_button, visit.view, visit.agent, last))
+        if run.info is not None and self._outcomes[attempts[-1].ended_seq].has_request:
+            return replace(lane, extra=partial(self._call_button, run.info.id, "Request", name))
         if lane.title.startswith("run/") and run_step_of(name) is not None:  # It is the plain run of another agent.
             return replace(lane, path=paths.agent_path(visit.view.namespace, lane.title.removeprefix("run/")))
         return lane
+
+    def _call_button(self, run_id: str, label: str, call_id: str = "") -> None:
+        call_button(self._visit.view, self._visit.agent, run_id, label, call_id, may_fork=self._trial is None)
 
     async def _follow(self, run_id: str) -> None:
         agent = self._visit.agent
@@ -222,6 +232,7 @@ class RunCard:
             if has_begun
             else "",
             **{name: formats.amount(number) for name, number in (info.usage if info else {}).items()},
+            "version": ", ".join(details.info.versions) if details else "",
             "lost workers": str(info.recoveries or "") if info else "",
             "retries": str(info.retries or "") if info else "",
         }
@@ -231,7 +242,7 @@ class RunCard:
             "why": (_draw_why, (run.status, error, run.why, details.traceback if details else "")),
             "warnings": (_draw_warnings, (details.info.warnings if details else (),)),
             "figures": (_draw_figures, (figures,)),
-            "values": (_draw_values, (details.arguments, details.result) if details else ("", "")),
+            "values": (_draw_values, (details.arguments, details.result) if details and not self._trial else ("", "")),
         }
         self._top.show(parts)
 
@@ -241,6 +252,7 @@ class RunCard:
             status_tag(status)
             if run_id is not None:
                 with ui.element().classes("ts-row q-ml-auto"):
+                    self._call_button(run_id, "Calls")
                     run_buttons(self._visit.view, self._visit.agent, run_id, status, rights, self._visit.has_news)
 
     def _draw_origin(self, begun_ms: int, info: RunInfo | None) -> None:

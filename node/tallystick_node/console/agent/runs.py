@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -26,6 +27,7 @@ from tallystick import (
     TimelineStep,
 )
 from tallystick._model.step_names import is_bookkeeping, is_error, readable_name, run_step_of
+from tallystick.runs.details import details_in
 from tallystick.runs.notes import CANCELLED
 from tallystick_node.console import formats, limits
 from tallystick_node.console.agent.log_reads import Head, read_mutation
@@ -322,6 +324,7 @@ class Outcome(NamedTuple):
 
     text: str = ""
     preview: str = ""
+    has_request: bool = False
 
 
 async def read_outcome(agent: Agent, ended_seq: int, head: Head) -> Outcome:
@@ -336,7 +339,8 @@ async def read_outcome(agent: Agent, ended_seq: int, head: Head) -> Outcome:
         text = result
     else:
         text = "" if result is None else value_text(result)
-    return Outcome(text, str(preview or ""))
+    details = details_in(base64.b64decode(str(member(ended, "details") or "")))
+    return Outcome(text, str(preview or ""), details.request is not None)
 
 
 async def read_children(agent: Agent, run: RunInfo, starts: int) -> list[RunInfo]:
