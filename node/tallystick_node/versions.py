@@ -42,6 +42,8 @@ class Since(enum.IntEnum):
     """One command begins and ends a step."""
     WORKER_LEASES = 9
     """One command renews all runs of a worker."""
+    TAGS = 9
+    """Runs and schedules can have tags and a priority."""
     PUSHED_WORK = 9
     """A node can claim runs for a worker, and return those that the worker doesn't collect."""
 

@@ -193,6 +193,8 @@ class RunInfo(_message.Message):
     HAS_NO_DELAYS_FIELD_NUMBER: _builtins.int
     IS_FREE_OF_PAUSE_FIELD_NUMBER: _builtins.int
     HAS_NO_LASTING_STEPS_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     BEHIND_WORKFLOW_FIELD_NUMBER: _builtins.int
@@ -248,8 +250,9 @@ class RunInfo(_message.Message):
     """in the answer to a claim: nobody has asked to pause its agent"""
     has_no_lasting_steps: _builtins.bool
     """in the answer to a later claim: the names of all its agent's steps belong to runs"""
+    priority: _builtins.int
     arguments: _builtins.bytes
-    """Listings leave out the next two. Both are JSON.
+    """Listings leave out the next two, unless they are asked for. Both are JSON.
     {"args": [...], "kwargs": {...}}
     """
     result: _builtins.bytes
@@ -272,6 +275,10 @@ class RunInfo(_message.Message):
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueCondition]:
         """one that the caller may not read is empty"""
+
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """each is `name=value`"""
 
     @_builtins.property
     def unreported(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -317,6 +324,8 @@ class RunInfo(_message.Message):
         has_no_delays: _builtins.bool = ...,
         is_free_of_pause: _builtins.bool = ...,
         has_no_lasting_steps: _builtins.bool = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        priority: _builtins.int = ...,
         arguments: _builtins.bytes = ...,
         result: _builtins.bytes = ...,
         behind_workflow: _builtins.str = ...,
@@ -329,7 +338,7 @@ class RunInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "awaited_limit", b"awaited_limit", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "budgeted", b"budgeted", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "awaited_limit", b"awaited_limit", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "budgeted", b"budgeted", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "priority", b"priority", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "tags", b"tags", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -463,6 +472,7 @@ class StartRunRequest(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
+    TAGGED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -496,6 +506,8 @@ class StartRunRequest(_message.Message):
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
     def parent(self) -> Global___RunName: ...
+    @_builtins.property
+    def tagged(self) -> Global___TaggedWorkflow: ...
     def __init__(
         self,
         *,
@@ -518,14 +530,48 @@ class StartRunRequest(_message.Message):
         options: _builtins.int = ...,
         for_run: _builtins.str = ...,
         budget: _builtins.bytes = ...,
+        tagged: Global___TaggedWorkflow | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "parent", b"parent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "parent", b"parent", "tagged", b"tagged"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "failed_epoch", b"failed_epoch", "for_run", b"for_run", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "options", b"options", "parent", b"parent", "reserves", b"reserves", "shows_failure", b"shows_failure", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "failed_epoch", b"failed_epoch", "for_run", b"for_run", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "options", b"options", "parent", b"parent", "reserves", b"reserves", "shows_failure", b"shows_failure", "tagged", b"tagged", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StartRunRequest: _TypeAlias = StartRunRequest  # noqa: Y015
+
+@_typing.final
+class TaggedWorkflow(_message.Message):
+    """Takes the place of `workflow`, so that a node of 0.4.0 refuses the request instead of dropping the other fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKFLOW_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    workflow: _builtins.str
+    priority: _builtins.int
+    """the highest goes first; absent: that of the parent, or 0"""
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """each is `name=value`; a child also gets its parent's tags of other names"""
+
+    def __init__(
+        self,
+        *,
+        workflow: _builtins.str = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        priority: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_priority", b"_priority", "priority", b"priority"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_priority", b"_priority", "priority", b"priority", "tags", b"tags", "workflow", b"workflow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__priority: _TypeAlias = _typing.Literal["priority"]  # noqa: Y015
+    _WhichOneofArgType__priority: _TypeAlias = _typing.Literal["_priority", b"_priority"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__priority) -> _WhichOneofReturnType__priority | None: ...
+
+Global___TaggedWorkflow: _TypeAlias = TaggedWorkflow  # noqa: Y015
 
 @_typing.final
 class RunRequest(_message.Message):
@@ -618,6 +664,8 @@ class ListRunsRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    WITH_VALUES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -633,8 +681,16 @@ class ListRunsRequest(_message.Message):
     """
     until_unix_ms: _builtins.int
     """only runs before this time; 0: no limit"""
+    with_values: _builtins.bool
+    """add the arguments and results; a page then ends after about 1 MiB"""
     @_builtins.property
     def statuses(self) -> _containers.RepeatedScalarFieldContainer[Global___RunStatus.ValueType]: ...
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Nodes of 0.4.0 ignore the next two, so a client compares the tags of the runs that it gets.
+        only runs with all of these
+        """
+
     def __init__(
         self,
         *,
@@ -647,10 +703,12 @@ class ListRunsRequest(_message.Message):
         limit: _builtins.int = ...,
         since_unix_ms: _builtins.int = ...,
         until_unix_ms: _builtins.int = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        with_values: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "below", b"below", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "since_unix_ms", b"since_unix_ms", "statuses", b"statuses", "until_unix_ms", b"until_unix_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "below", b"below", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "since_unix_ms", b"since_unix_ms", "statuses", b"statuses", "tags", b"tags", "until_unix_ms", b"until_unix_ms", "with_values", b"with_values", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -986,6 +1044,8 @@ class ScheduleInfo(_message.Message):
     TIMEZONE_FIELD_NUMBER: _builtins.int
     DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
     LAST_RUN_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
     name: _builtins.str
     workflow: _builtins.str
@@ -994,6 +1054,9 @@ class ScheduleInfo(_message.Message):
     due_unix_ms: _builtins.int
     last_run: _builtins.str
     """the id of the newest run that it has started"""
+    priority: _builtins.int
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1004,10 +1067,12 @@ class ScheduleInfo(_message.Message):
         timezone: _builtins.str = ...,
         due_unix_ms: _builtins.int = ...,
         last_run: _builtins.str = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "last_run", b"last_run", "name", b"name", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "last_run", b"last_run", "name", b"name", "priority", b"priority", "tags", b"tags", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1028,6 +1093,7 @@ class SetScheduleRequest(_message.Message):
     TRACE_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
+    TAGGED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -1045,6 +1111,8 @@ class SetScheduleRequest(_message.Message):
     """for each of its runs, as in StartRunRequest"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
+    @_builtins.property
+    def tagged(self) -> Global___TaggedWorkflow: ...
     def __init__(
         self,
         *,
@@ -1059,10 +1127,11 @@ class SetScheduleRequest(_message.Message):
         trace: _builtins.bytes = ...,
         for_run: _builtins.str = ...,
         budget: _builtins.bytes = ...,
+        tagged: Global___TaggedWorkflow | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "tagged", b"tagged"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "for_run", b"for_run", "key", b"key", "name", b"name", "timezone", b"timezone", "trace", b"trace", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "for_run", b"for_run", "key", b"key", "name", b"name", "tagged", b"tagged", "timezone", b"timezone", "trace", b"trace", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,10 +8,12 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from tallystick._model.owned_names import pause_request
 from tallystick._model.step_names import prefix_of_delays
+from tallystick._model.tags import check_tags
 from tallystick._rpc.call_limits import CUT_OFF_S, RUNS_READ
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick.v1 import common_pb2, workflow_pb2_grpc
@@ -111,12 +113,13 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         return self._start(request, context, self._log.unix_ms(), 0)
 
     def _start(self, request: pb.StartRunRequest, context: Context, now: int, parent: int) -> _RunWrite:
-        is_checked = self._log.version >= Since.CHECKED_STARTS
+        is_checked, tagged = self._log.version >= Since.CHECKED_STARTS, request.tagged
+        workflow = request.workflow or tagged.workflow
         command = runs.StartRun(
             now,
             _target(request.agent),
             request.id,
-            request.workflow,
+            workflow,
             request.detailed_arguments or request.arguments,
             at_unix_ms=request.at_unix_ms or (request.delay_ms and now + request.delay_ms),
             timeout_ms=request.timeout_ms,
@@ -125,7 +128,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             continues=request.continues,
             actor=calls.actor(context, request.actor),
             inherits_cancel=request.inherits_cancel,
-            fingerprint=runs.fingerprint_of(request.workflow, request.arguments) if request.detailed_arguments else b"",
+            fingerprint=runs.fingerprint_of(workflow, request.arguments) if request.detailed_arguments else b"",
             has_marks=True,
             reserves=request.reserves,
             budget=request.budget,
@@ -133,6 +136,9 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             shows_failure=is_checked and request.shows_failure,
             failed_epoch=request.failed_epoch if is_checked else 0,
             options=request.options if is_checked else 0,
+            tags=tuple(tagged.tags) if tagged.workflow else (),
+            priority=tagged.priority,
+            has_priority=tagged.HasField("priority"),
         )
         is_plain = not (command.at_unix_ms or command.timeout_ms or command.reserves)
         if is_plain and self._pushes.has_places(command.target.namespace) and self._can_begin(command.target):
@@ -181,13 +187,21 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         checks.check_name("namespace", request.namespace)
         statuses = [_member(RunStatus, each) for each in request.statuses]
         times = min(request.since_unix_ms, MAX_INTEGER), min(request.until_unix_ms, MAX_INTEGER)
-        wanted = RunFilter(request.namespace, request.prefix, request.agent, request.workflow, statuses, *times)
+        check_tags(tags := tuple(request.tags))
+        wanted = RunFilter(request.namespace, request.prefix, request.agent, request.workflow, statuses, *times, tags)
         limit, below = page_items("limit", request.limit), min(request.below, MAX_INTEGER)
         await self._log.catch_up(calls.timeout_s(context))
         found, next_below = self._read(lambda: self._rows.listed(wanted, below, limit))
+        infos, left_bytes = list[pb.RunInfo](), _REPLY_BYTES
+        for run in found:
+            if left_bytes < 0:
+                next_below = infos[-1].number
+                break
+            infos.append(self._info(run, tuple(Text) if request.with_values else ()))
+            left_bytes -= infos[-1].ByteSize()
         response = pb.ListRunsResponse(
             header=self._headers.make(),
-            runs=[self._info(run) for run in found],
+            runs=infos,
             next_below=next_below,
             now_unix_ms=self._log.unix_ms(),
             is_paused=self._rows.is_paused,
@@ -270,7 +284,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             now,
             _target(request.agent),
             request.name,
-            request.workflow,
+            request.workflow or request.tagged.workflow,
             schedules.with_trace(request.arguments, request.trace),
             cron,
             timezone,
@@ -279,6 +293,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             request.key,
             request.for_run,
             budget=request.budget,
+            tags=tuple(request.tagged.tags),
+            priority=request.tagged.priority,
         )
         return await self._submit_schedule(command, context)
 
@@ -409,7 +425,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         if request.limit and not work.run and self._log.knows_time and not self._rows.is_paused:
             await self._fire_schedules(work, timeout_s)
         command = claim()
-        ready = self._read(partial(self._rows.ready, work, command.until_unix_ms, request.limit, command.time_unix_ms))
+        asked = work, command.until_unix_ms, request.limit, command.time_unix_ms
+        ready = self._read(partial(self._rows.ready, *asked))
+        if len(ready) == request.limit:  # The claim may prefer other runs.
+            ready = [*ready, *self._read(partial(self._rows.urgent, *asked))]
         if any(run.timeout_ms and not run.deadline_unix_ms for run in ready):
             await self._log.confirm_time(timeout_s)
             command = claim()
@@ -693,7 +712,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     def _claimed_infos(self, claimed: Sequence[RunRecord]) -> list[pb.RunInfo]:
         """Return runs with their texts, as far as one reply holds them. The worker reads the others by itself."""
         infos, left_bytes = [], _REPLY_BYTES
-        for run in claimed:
+        for run in sorted(claimed, key=attrgetter("priority"), reverse=True):  # The worker begins them in this order.
             infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
             infos[-1].is_free_of_pause = not self._read(partial(self._has_pause, run))
             infos[-1].budgeted.extend(self._read(partial(budgets.figures, self._rows, run)))
@@ -754,6 +773,8 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             timezone=schedule.timezone,
             due_unix_ms=schedule.due_unix_ms,
             last_run=last.id if last else "",
+            tags=schedule.tags,
+            priority=schedule.priority,
         )
 
 

@@ -325,6 +325,9 @@ RUN_RESERVED_MS: Final = 10_000
 SUSPECT_WAIT_MS: Final = 60_000
 """How long a run that fails with its next lost worker waits for a worker without other runs."""
 
+OVERTAKES: Final = 9
+"""Runs with a higher priority that may pass the one which has waited longest, for a worker or at a limit."""
+
 SUSPECT_ALONE_MS: Final = 300_000
 """How long a run that fails with its next lost worker keeps other runs off its worker, unless it completes a step."""
 

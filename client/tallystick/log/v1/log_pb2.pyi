@@ -2184,6 +2184,9 @@ class StartRun(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    HAS_PRIORITY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2203,8 +2206,14 @@ class StartRun(_message.Message):
     options: _builtins.int
     for_run: _builtins.str
     budget: _builtins.bytes
+    priority: _builtins.int
+    has_priority: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The next three need version 9."""
+
     def __init__(
         self,
         *,
@@ -2227,10 +2236,13 @@ class StartRun(_message.Message):
         options: _builtins.int = ...,
         for_run: _builtins.str = ...,
         budget: _builtins.bytes = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        priority: _builtins.int = ...,
+        has_priority: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "failed_epoch", b"failed_epoch", "fingerprint", b"fingerprint", "for_run", b"for_run", "has_marks", b"has_marks", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "options", b"options", "parent", b"parent", "reserves", b"reserves", "shows_failure", b"shows_failure", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "budget", b"budget", "continues", b"continues", "failed_epoch", b"failed_epoch", "fingerprint", b"fingerprint", "for_run", b"for_run", "has_marks", b"has_marks", "has_priority", b"has_priority", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "options", b"options", "parent", b"parent", "priority", b"priority", "reserves", b"reserves", "shows_failure", b"shows_failure", "tags", b"tags", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2797,6 +2809,8 @@ class SetSchedule(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     FOR_RUN_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2807,8 +2821,13 @@ class SetSchedule(_message.Message):
     key: _builtins.str
     for_run: _builtins.str
     budget: _builtins.bytes
+    priority: _builtins.int
     @_builtins.property
     def target(self) -> Global___Target: ...
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The next two need version 9."""
+
     def __init__(
         self,
         *,
@@ -2823,10 +2842,12 @@ class SetSchedule(_message.Message):
         key: _builtins.str = ...,
         for_run: _builtins.str = ...,
         budget: _builtins.bytes = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "for_run", b"for_run", "key", b"key", "name", b"name", "target", b"target", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "budget", b"budget", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "for_run", b"for_run", "key", b"key", "name", b"name", "priority", b"priority", "tags", b"tags", "target", b"target", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -112,6 +112,16 @@ class PermitTables(Protocol):
 
     def in_state(self, queue: bytes, state: PermitState, limit: int) -> Sequence[Permit]: ...
 
+    def urgent(self, queue: bytes, limit: int) -> Sequence[Permit]:
+        """Return the first waiters whose runs have a priority, the highest first."""
+        ...
+
+    def overtaken(self, number: int) -> int:
+        """Return how many waiters have passed this one while it had waited longest."""
+        ...
+
+    def overtake(self, number: int) -> None: ...
+
     def count_given(self, queue: bytes) -> int:
         """Count the permits that are held or offered."""
         ...

@@ -22,6 +22,7 @@ from tallystick_node.core.steps import StepResult
 from tallystick_node.core.types import MAIN, Applied, Target
 from tallystick_node.core.workflows.permit_circles import awaited_by, is_circle
 from tallystick_node.core.workflows.permit_records import Permit, PermitState, QueueTimes
+from tallystick_node.core.workflows.priorities import front_waiters, next_waiter
 from tallystick_node.core.workflows.queues import make_due
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, check_label, check_numbers
 
@@ -142,7 +143,7 @@ def ask(tables: Tables, command: AskPermit) -> Applied:
         rows.remove(permit)
         return Applied(PermitResult(is_circle=True))
     is_late = known is not None and known.state is not PermitState.WAITING
-    front = rows.in_state(queue, PermitState.WAITING, _STAYING_WAITERS) if is_late else ()
+    front = front_waiters(tables.workflows, queue, _STAYING_WAITERS) if is_late else ()
     return Applied(PermitResult(permit, should_stay=permit in front))
 
 
@@ -217,7 +218,8 @@ def _serve(tables: Tables, queue: bytes, now: int, latest: Permit | None = None)
         due.append(_lapses_unix_ms(offer))
     due = [each for each in due if each > now] or [now] * (len(offers) == limits.RUNS_WOKEN_AT_ONCE)
     while waiters := rows.in_state(queue, PermitState.WAITING, 1):
-        first = latest = _with_numbers_of(tables, waiters[0], latest or waiters[0])
+        first = next_waiter(tables.workflows, waiters[0])
+        first = latest = _with_numbers_of(tables, first, latest or first)
         if first.concurrency and rows.count_given(queue) >= first.concurrency:
             break
         free_unix_us = _free_unix_us(times, first) if first.interval_ns else 0
@@ -227,6 +229,8 @@ def _serve(tables: Tables, queue: bytes, now: int, latest: Permit | None = None)
         if first.interval_ns:
             was_due = free_unix_us >= max(first.since_unix_ms, now - _TIMER_DELAY_MS) * 1000
             times = _after_grant(times, first, free_unix_us if was_due else now * 1000)
+        if first.number != waiters[0].number:
+            rows.overtake(waiters[0].number)
         due.append(_lapses_unix_ms(_wake(tables, first, PermitState.OFFERED, now)))
     if times.kept_until_unix_ms + limits.PERMIT_CLOCK_AHEAD_MS > now:  # The margin saves a busy limit that command.
         due.append(times.kept_until_unix_ms + limits.PERMIT_CLOCK_AHEAD_MS)

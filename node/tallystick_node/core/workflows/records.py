@@ -73,6 +73,7 @@ class RunRecord(NamedTuple):
         batch: the number of the last batch of output in this epoch.
         usage: a JSON object with the sums of its usage and that of its children.
         continued_by: the id in the last start that has continued it, which identifies a retry of that start.
+        tags, priority: its own and inherited ones, which never change. The tags are sorted, and each is `name=value`.
     """
 
     number: int
@@ -112,6 +113,8 @@ class RunRecord(NamedTuple):
     batch: int = 0
     usage: bytes = b"{}"
     continued_by: str = ""
+    tags: tuple[str, ...] = ()
+    priority: int = 0
 
     @property
     def target(self) -> Target:
@@ -191,6 +194,8 @@ class Mark(enum.IntEnum):
     """The seq of the oldest state from before its start that it has read."""
     GAVE_UP = 29
     """Its number of retries when it last ended with `GiveUp`."""
+    OVERTAKEN = 61
+    """How many runs with a higher priority were claimed while it had waited longest."""
     OPTIONS = 45
     """The digest of the options with which it was started."""
     MET = 40
@@ -264,6 +269,8 @@ class Schedule(NamedTuple):
     actor: str
     due_unix_ms: int
     last_run: int = 0
+    tags: tuple[str, ...] = ()
+    priority: int = 0
 
 
 class Reach(enum.IntEnum):
@@ -401,6 +408,10 @@ class WorkflowTables(Protocol):
         `now_unix_ms` decides which reservations have run out. With `begun_first`, new runs get only the places that
         are left by those that have begun.
         """
+        ...
+
+    def urgent(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int) -> Sequence[RunRecord]:
+        """As `ready` with `begun_first`, but only runs with a priority, the highest first."""
         ...
 
     def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:

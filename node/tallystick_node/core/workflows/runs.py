@@ -18,6 +18,7 @@ from msgspec import Struct
 from tallystick._model.names import QUESTIONS
 from tallystick._model.question_names import ANSWERED_SEQ, questions_prefix
 from tallystick._model.run_errors import other_options, with_call
+from tallystick._model.tags import check_priority, check_tags, tag_texts, tags_of
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits, run_writes
 from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
@@ -25,7 +26,7 @@ from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent
 from tallystick_node.core.logs import DeletedEvent, MutationEvent, ensure_log
 from tallystick_node.core.steps import StepResult
 from tallystick_node.core.types import MAIN, Applied, Target
-from tallystick_node.core.workflows import budgets, lineage, permits, suspects
+from tallystick_node.core.workflows import budgets, lineage, permits, priorities, suspects
 from tallystick_node.core.workflows.cancels import cancel_children, cancel_runs
 from tallystick_node.core.workflows.queues import (
     discard_messages,
@@ -92,6 +93,8 @@ class StartRun(Struct, frozen=True):
         shows_failure: `continues` returns a failed run as it is, unless `failed_epoch` is its epoch and nobody has
             written to the agent since. So the caller can first look at its error.
         options: a digest of the options as the caller gave them, or 0. It must be the same for a known id.
+        tags: each is `name=value`. A child also gets those of its parent that have other names.
+        priority: counts if `has_priority` is set. Otherwise a child gets that of its parent.
     """
 
     time_unix_ms: int
@@ -114,8 +117,14 @@ class StartRun(Struct, frozen=True):
     shows_failure: bool = False
     failed_epoch: int = 0
     options: int = 0
+    tags: tuple[str, ...] = ()
+    priority: int = 0
+    has_priority: bool = False
 
     def check(self) -> None:
+        if self.tags or self.priority:
+            check_tags(self.tags)
+            check_priority(self.priority)
         budgets.check(self.budget)
         check_agent(self.target)
         check_label("id", self.id)
@@ -361,6 +370,10 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     if command.continues and (continued := _continue(tables, command, fingerprint)) is not None:
         return continued
     inherited = _inherited_cancel(tables, command)
+    parent = rows.run_numbered(command.parent) if command.has_marks else None
+    tags = parent.tags if parent else ()
+    if command.tags:
+        tags = tuple(tag_texts(tags_of((*tags, *command.tags))))
     in_the_way = _in_the_way(tables, command)
     if in_the_way and command.if_busy is IfBusy.REJECT:
         raise Conflict(
@@ -377,7 +390,6 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
         rows.link_runs()
     events += cancel_runs(tables, in_the_way, Cancel.REPLACED if replaces else Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
-    parent = rows.run_numbered(command.parent) if command.has_marks else None
     # After a restore, a child that is started again keeps its effect keys. The time gives any other run new ones.
     above = parent or writer
     origin = f"{number} {now} {command.id}" if above is None else f"{above.token}\n{target.agent}\n{command.id}"
@@ -396,6 +408,8 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
         schedule=schedule,
         has_timer=command.at_unix_ms > now,
         timeout_ms=command.timeout_ms,
+        tags=tags,
+        priority=command.priority if command.has_priority or parent is None else parent.priority,
     )
     lease = tables.leases.lease(target)
     is_next = not rows.unended(target, 1) and (lease is None or not lease.is_held)
@@ -435,8 +449,14 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     if command.begun_first and rows.exist:
         rows.link_runs()
     ready = rows.ready(work, until_unix_ms, limit, now, begun_first=command.begun_first)
+    choices: Sequence[priorities.Choice] = ()
+    if len(ready) == limit and (urgent := rows.urgent(work, until_unix_ms, limit, now)):  # Otherwise all get a place.
+        choices = priorities.choose_runs(rows, [*urgent, *ready], rows.ready(work, until_unix_ms, limit, now))
+        ready = [each.run for each in choices]
     if command.isolates:
         ready = suspects.admit(tables, work, command.holder, ready, now)
+    if choices:
+        priorities.save_choices(rows, choices[: len(ready)])
     if ready and command.keeps_writes:
         tables.erasures.keep_writes()
     for run in ready:

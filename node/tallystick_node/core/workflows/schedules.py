@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tallystick._model.tags import check_priority, check_tags
 from tallystick.errors import QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, limits, run_writes
 from tallystick_node.core.idempotency import is_first_attempt, note_attempt
@@ -42,8 +43,12 @@ class SetSchedule(Struct, frozen=True):
     key: str = ""
     for_run: str = ""
     budget: bytes = b""
+    tags: tuple[str, ...] = ()
+    priority: int = 0
 
     def check(self) -> None:
+        check_tags(self.tags)
+        check_priority(self.priority)
         budgets.check(self.budget)
         check_agent(self.target)
         check_label("name", self.name)
@@ -133,6 +138,8 @@ def _changed(before: Schedule | None, command: SetSchedule, number: int) -> Sche
         actor=command.actor,
         due_unix_ms=before.due_unix_ms if before is not None and keeps_time else command.due_unix_ms,
         last_run=0 if before is None else before.last_run,
+        tags=tuple(sorted(command.tags)),
+        priority=command.priority,
     )
 
 
@@ -170,6 +177,7 @@ def fire(tables: Tables, command: FireSchedule) -> Applied:
         starting = runs.StartRun(
             now, command.target, run_id, schedule.workflow, schedule.arguments, actor=schedule.actor, budget=budget
         )
+        starting = replace(starting, tags=schedule.tags, priority=schedule.priority, has_priority=True)
         if command.has_trace and (untraced := schedule.arguments.rpartition(_TRACE)[0]):
             starting = replace(starting, fingerprint=runs.fingerprint_of(schedule.workflow, untraced + b"}"))
         with suppress(Refused):  # With a full queue this time is skipped, as it is while the last run lasts.

@@ -6,15 +6,18 @@ from __future__ import annotations
 from collections import defaultdict
 from itertools import compress
 from operator import ne
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, WorkflowEvent
+from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.events import encode_plain_event, insert_events
+from tallystick_node.storage.state.run_tags import RUN_COLUMNS, urgent_row
+from tallystick_node.storage.state.workflow_schema import portable
 
-_COLUMNS: Final = (*RunRecord._fields, "sum")
+_COLUMNS: Final = (*RunRecord._fields[:RUN_COLUMNS], "sum")
 _INSERT: Final = f"INSERT INTO runs VALUES ({', '.join('?' * len(_COLUMNS))})"
 
 
@@ -27,6 +30,7 @@ class BufferedRuns(msgspec.Struct):
         stored: what the database has of those runs. New ones are missing.
         agents: the namespaces and agents of those runs.
         texts: the rows of `run_texts` by their keys, and `text_bytes` is their size.
+        tags: the rows for the tags and priorities of new runs, each with its table.
         counters: the row of `workflows`; empty if it has not changed.
         event: the newest event of workflows, which replaces the one at the position `stored_event`.
     """
@@ -38,6 +42,7 @@ class BufferedRuns(msgspec.Struct):
     agents: set[tuple[str, str]] = set()
     texts: dict[tuple[int, int], tuple[int, int, bytes, int]] = {}
     text_bytes: int = 0
+    tags: list[tuple[str, tuple[Value, ...]]] = []
     counters: tuple[int, ...] = ()
     event: WorkflowEvent | None = None
     stored_event: int = 0
@@ -64,6 +69,7 @@ class BufferedRuns(msgspec.Struct):
             stored=self.stored.copy(),
             agents=self.agents.copy(),
             texts=self.texts.copy(),
+            tags=self.tags.copy(),
         )
 
     def write(self, sql: SqliteConnection) -> None:
@@ -81,11 +87,22 @@ class BufferedRuns(msgspec.Struct):
     def _statements(self) -> dict[str, list[tuple[Value, ...]]]:
         found = defaultdict[str, list[tuple[Value, ...]]](list)
         for number, run in self.runs.items():
-            row: tuple[Value, ...] = (*run, self.sums[number])
+            row = cast("tuple[Value, ...]", (*run[:RUN_COLUMNS], self.sums[number]))
             if (stored := self.stored.get(number)) is None:
                 found[_INSERT].append(row)
             else:  # SQLite rewrites only the indexes of the columns that an update names.
-                is_changed = [*map(ne, stored, run, strict=True), True]
+                is_changed = [*map(ne, stored[:RUN_COLUMNS], run[:RUN_COLUMNS], strict=True), True]
                 update = f"UPDATE runs SET {' = ?, '.join(compress(_COLUMNS, is_changed))} = ? WHERE number = ?"
                 found[update].append((*compress(row, is_changed), number))
+            if run.priority and run.ready_unix_ms:
+                row = urgent_row(run)
+                found[_insert("urgent_runs", row)].append((*row, row_sum(*portable(row))))
+            elif run.priority and stored is not None and stored.ready_unix_ms:
+                found["DELETE FROM urgent_runs WHERE number = ?"].append((number,))
+        for table, row in self.tags:
+            found[_insert(table, row[:-1])].append(row)
         return found
+
+
+def _insert(table: str, columns: tuple[Value, ...]) -> str:
+    return f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(columns)}?)"

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import cache
 from typing import Final, NamedTuple, TypeAlias
 
 from tallystick_node.core.workflows.records import RunRecord, Schedule, Work
@@ -22,7 +23,7 @@ class Timed(NamedTuple):
     """Rows that become due: the column of that time, their condition, and their table by time and by agent.
 
     `allowed` is a further condition, which can change while the row does not. It has `value` as the parameter ?1.
-    `has_timer` and `has_begun` repeat `which` for the runs that are buffered. `has_timer` is None for schedules.
+    The last three repeat `which` for the runs that are buffered. `has_timer` is None for schedules.
     """
 
     time: str
@@ -33,6 +34,7 @@ class Timed(NamedTuple):
     value: int = 0
     has_timer: bool | None = None
     has_begun: bool = False
+    priority: int = 0
 
 
 QUEUED_RUNS: Final = Timed(
@@ -51,6 +53,14 @@ BEGUN_RUNS: Final = tuple(
 DUE_SCHEDULES: Final = Timed(
     "due_unix_ms", "1", "schedules INDEXED BY schedules_due", "schedules INDEXED BY sqlite_autoindex_schedules_1"
 )
+
+
+@cache  # There are four for each priority.
+def urgent_runs(priority: int, *, has_turn: bool, has_timer: bool) -> Timed:
+    """Return one of the queues of the runs with a priority. Those runs are in the queues above too."""
+    which = f"priority = {priority:d} AND has_turn = {has_turn:d} AND has_timer = {has_timer:d}"
+    tables = "urgent_runs INDEXED BY urgent_runs_by_time", "urgent_runs INDEXED BY urgent_runs_by_agent"
+    return Timed("ready_unix_ms", which, *tables, has_timer=has_timer, has_begun=has_turn, priority=priority)
 
 
 class DueRows:
@@ -76,6 +86,8 @@ class DueRows:
         self.note(TIMED_RUNS if run.has_timer else QUEUED_RUNS, run, run.ready_unix_ms)
         if run.has_turn:
             self.note(BEGUN_RUNS[run.has_timer], run, run.ready_unix_ms)
+        if run.priority:
+            self.note(urgent_runs(run.priority, has_turn=run.has_turn, has_timer=run.has_timer), run, run.ready_unix_ms)
 
     def first(self, kind: Timed, work: Work, workflow: str, until_unix_ms: int, limit: int) -> list[Place]:
         """Return the first stored rows that a worker can take until a time.

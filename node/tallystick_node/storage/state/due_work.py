@@ -3,18 +3,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from tallystick._model.names import JOURNAL_CLAIM
 from tallystick_node.core.limits import RUN_RESERVED_MS
 from tallystick_node.core.workflows.records import Mark, RunRecord, Work
 from tallystick_node.storage.sqlite import MAX_INTEGER
-from tallystick_node.storage.state.due_rows import BEGUN_RUNS, DUE_SCHEDULES, QUEUED_RUNS, TIMED_RUNS, Timed
+from tallystick_node.storage.state.due_rows import (
+    BEGUN_RUNS,
+    DUE_SCHEDULES,
+    QUEUED_RUNS,
+    TIMED_RUNS,
+    Timed,
+    urgent_runs,
+)
 from tallystick_node.storage.state.workflow_rows import WorkflowRows
 
 _FIRST_RESERVED: Final = f"WHERE namespace = ? AND kind = {Mark.RESERVED} LIMIT 1"
 _IS_NOT_JOURNALED: Final = f"claim NOT GLOB '{JOURNAL_CLAIM}*'"
+_NEXT_PRIORITY: Final = "SELECT max(priority) FROM urgent_runs WHERE namespace = ? AND workflow = ? AND priority < ?"
 
 
 class DueWork(WorkflowRows):
@@ -30,6 +38,29 @@ class DueWork(WorkflowRows):
             for kind, until in zip(BEGUN_RUNS, (MAX_INTEGER, until_unix_ms), strict=True):
                 begun += self._due(kind._replace(allowed=queued.allowed, value=queued.value), work, until, limit)
         return [self._indexed(number) for _, number in list(dict.fromkeys(sorted(begun) + sorted(due)))[:limit]]
+
+    def urgent(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int) -> Sequence[RunRecord]:
+        if "priorities" in self._empty_tables or work.run:
+            return ()
+        rule, found = self._runs_for(work, now_unix_ms)[0], dict[int, None]()
+        for priority in sorted(set(self._ready_priorities(work)), reverse=True):
+            for has_turn in (True, False):
+                due: list[tuple[int, int]] = []
+                for has_timer, until in ((False, MAX_INTEGER), (True, until_unix_ms)):
+                    kind = urgent_runs(priority, has_turn=has_turn, has_timer=has_timer)
+                    due += self._due(kind._replace(allowed=rule.allowed, value=rule.value), work, until, limit)
+                found |= dict.fromkeys(number for _, number in sorted(due))
+                if len(found) >= limit:
+                    return [self._indexed(number) for number in list(found)[:limit]]
+        return [self._indexed(number) for number in found]
+
+    def _ready_priorities(self, work: Work) -> Iterator[int]:
+        """Yield the priorities that ready runs of these workflows have, and perhaps others."""
+        yield from [run.priority for run in self.buffered.unended.values() if run.priority and run.ready_unix_ms]
+        for workflow in work.workflows:
+            below = MAX_INTEGER
+            while below := self._repeated(self._sql.look_up, _NEXT_PRIORITY, (work.namespace, workflow, below))[0][0]:
+                yield below
 
     def first_due(self, work: Work, now_unix_ms: int, own_unix_ms: int = 0) -> tuple[int, int] | None:
         """Return the time and the number of a run or schedule that a worker can claim, now or else next.
@@ -100,6 +131,7 @@ class DueWork(WorkflowRows):
             if 0 < run.ready_unix_ms <= until_unix_ms
             and run.has_timer == kind.has_timer
             and run.has_turn >= kind.has_begun
+            and kind.priority in (0, run.priority)
             and run.workflow in work.workflows
             and work.covers(run)
         ]

@@ -13,6 +13,7 @@ from typing import Final
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ended_questions import ENDED_QUESTIONS_INDEX
 from tallystick_node.storage.state.erasures import RUN_WRITES_TABLES
+from tallystick_node.storage.state.run_tags import TAG_TABLES
 from tallystick_node.storage.state.workflow_schema import (
     INDEXED_TABLES,
     STAGE_TABLE,
@@ -32,6 +33,7 @@ ADDED: Final = {
         ENDED_QUESTIONS_INDEX,
         STAGE_TABLE,
         *RUN_WRITES_TABLES,
+        *TAG_TABLES,
     ),
 }
 """The statements that each later format adds."""

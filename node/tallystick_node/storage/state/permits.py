@@ -56,6 +56,7 @@ class SqlPermitTables:
 
     Args:
         select, put, delete, note: those of the tables of workflows, which check, hash and announce rows.
+        priority_of: returns the priority of the run with a number.
     """
 
     def __init__(
@@ -65,8 +66,10 @@ class SqlPermitTables:
         put: Callable[[str, Sequence[Value]], None],
         delete: Callable[..., None],
         note: Callable[[Target], None],
+        priority_of: Callable[[int], int],
     ) -> None:
         self._sql, self._select, self._put, self._delete, self._note = sql, select, put, delete, note
+        self._priority_of = priority_of
         self.reset()
 
     def reset(self) -> None:
@@ -108,6 +111,16 @@ class SqlPermitTables:
     def in_state(self, queue: bytes, state: PermitState, limit: int) -> Sequence[Permit]:
         return self._permits("WHERE queue = ? AND state = ? ORDER BY number LIMIT ?", queue, int(state), limit)
 
+    def urgent(self, queue: bytes, limit: int) -> Sequence[Permit]:
+        rows = self._select("urgent_permits", "WHERE queue = ? ORDER BY priority DESC, number LIMIT ?", queue, limit)
+        return [permit for row in rows for permit in self._permits("WHERE number = ?", row[0])]
+
+    def overtaken(self, number: int) -> int:
+        return sum(row[1] for row in self._select("overtaken_permits", "WHERE number = ?", number))
+
+    def overtake(self, number: int) -> None:
+        self._put("overtaken_permits", (number, self.overtaken(number) + 1))
+
     def count_given(self, queue: bytes) -> int:
         return self._number("SELECT count(*) FROM permits WHERE queue = ? AND state < 3", queue)
 
@@ -132,12 +145,18 @@ class SqlPermitTables:
         is_new = not self._number("SELECT count(*) FROM permits WHERE number = ?", permit.number)
         lists = [" ".join(map(str, each)) for each in permit[-2:]]
         self._put("permits", (*permit[:2], int(permit.state), *permit[3:-2], *lists))
+        if permit.state is PermitState.WAITING and (priority := self._priority_of(permit.run)):
+            self._put("urgent_permits", (permit.number, permit.queue, priority))
+        else:
+            self._discard("urgent_permits", permit.number)
         self._record(permit, is_new)
         if permit.awaited:
             self.awaiting.add(permit.number)
 
     def remove(self, permit: Permit) -> None:
         self._delete("permits", "number = ?", permit.number)
+        self._discard("urgent_permits", permit.number)
+        self._discard("overtaken_permits", permit.number)
         self._record(permit, -1)
 
     def times(self, queue: bytes) -> QueueTimes | None:
@@ -159,6 +178,10 @@ class SqlPermitTables:
     def next_due_unix_ms(self) -> int:
         """Return when a queue has to be served next, or 0."""
         return self.timed_queues and self._number("SELECT min(due_unix_ms) FROM permit_times")
+
+    def _discard(self, table: str, number: int) -> None:
+        if self._select(table, "WHERE number = ?", number):  # A deletion of nothing would change older digests.
+            self._delete(table, "number = ?", number)
 
     def _record(self, permit: Permit, added: int) -> None:
         self.count += added

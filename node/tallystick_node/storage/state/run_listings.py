@@ -13,6 +13,7 @@ from tallystick_node.storage.state.workflow_rows import WorkflowRows
 
 _LISTING_REACHES: Final = (1000, 20_000)
 """How many entries of an index a page of a listing looks at: at first, and if those were too few."""
+_BY_TAG: Final = "SELECT number FROM tags INDEXED BY tags_by_text WHERE namespace = ?1 AND tag"
 
 
 class RunFilter(NamedTuple):
@@ -25,6 +26,7 @@ class RunFilter(NamedTuple):
     statuses: Sequence[int] = ()
     since_unix_ms: int = 0
     until_unix_ms: int = 0
+    tags: Sequence[str] = ()
 
 
 class RunListings(WorkflowRows):
@@ -42,6 +44,9 @@ class RunListings(WorkflowRows):
         period = f"BETWEEN {wanted.since_unix_ms:d} AND {(wanted.until_unix_ms or MAX_INTEGER) - 1:d}"
         if has_period := wanted.since_unix_ms or wanted.until_unix_ms:
             matches += f" AND iif(status >= 4, ended_unix_ms, created_unix_ms) {period}"
+        tags = [f"CAST(x'{tag.encode().hex()}' AS TEXT)" for tag in wanted.tags]
+        for tag in tags:
+            matches += f" AND EXISTS (SELECT 1 FROM tags AS other WHERE other.number = runs.number AND tag = {tag})"
         by_end = f"SELECT number FROM runs INDEXED BY runs_ended WHERE status >= 4 AND ended_unix_ms {period}"
         select = "SELECT number FROM runs INDEXED BY {} WHERE namespace = ?1".format
         by_agent, by_status = select("runs_by_agent"), select("runs_by_status")
@@ -62,6 +67,16 @@ class RunListings(WorkflowRows):
                     scopes = [*scanned, f"{by_end} AND namespace = ?1"]  # Few runs ended then, so they can be sorted.
                 ends = [self._number(f"{each} AND {newest} LIMIT 1 OFFSET ?6", *values, reach) for each in scanned]
                 lowest = max(ends, default=0)
+            for tag in tags:  # The index that reaches furthest back is the most selective one.
+                by_tag = f"{_BY_TAG} = {tag}"
+                last = self._number(f"{by_tag} AND {newest} LIMIT 1 OFFSET ?6", *values, reach)
+                if last < lowest or not last:
+                    scopes, lowest = (
+                        [by_tag.replace(" WHERE", " CROSS JOIN runs USING (namespace, number) WHERE")],
+                        last,
+                    )
+                    if not last:
+                        break
             queries = [f"{each} AND {matches} AND number >= ?6 AND {newest} LIMIT ?7" for each in scopes]
             found = [number for query in queries for (number,) in self._sql.rows(query, (*values, lowest, limit + 1))]
             if len(found) > limit or not lowest:

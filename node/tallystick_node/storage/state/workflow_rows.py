@@ -16,13 +16,14 @@ from typing import Any, Final, NamedTuple, cast
 import msgspec
 
 from tallystick_node.core.types import Target
-from tallystick_node.core.workflows.records import Cancel, RunRecord, RunStatus
+from tallystick_node.core.workflows.records import Cancel, RunRecord, RunStatus, Schedule
 from tallystick_node.storage.checksums import row_sum, row_sum_for
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.buffered_runs import BufferedRuns
 from tallystick_node.storage.state.due_rows import DueRows
 from tallystick_node.storage.state.permits import SqlPermitTables
+from tallystick_node.storage.state.run_tags import tag_rows
 from tallystick_node.storage.state.workflow_schema import (
     Stage,
     checked_row,
@@ -41,7 +42,7 @@ _RUNS_KEPT: Final = 2048
 _QUEUES_KEPT: Final = 2048
 _SHORT_QUEUE: Final = 8
 """The unended runs of an agent are cached if it has at most so many."""
-_OFTEN_EMPTY: Final = ("run_waits", "messages", "budgets")
+_OFTEN_EMPTY: Final = ("run_waits", "messages", "budgets", "tags", "priorities", "urgent_permits", "overtaken_permits")
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
 
@@ -89,7 +90,7 @@ class WorkflowRows:
         self._empty_tables = set[str]()
         self.buffered = BufferedRuns()
         self._due_rows = DueRows(sql)
-        self.permits: Final = SqlPermitTables(sql, self._select, self._put, self._delete, self._note)
+        self.permits: Final = SqlPermitTables(sql, self._select, self._put, self._delete, self._note, self._priority_of)
         self._answers: dict[object, object] = {}
         self._answered_at = 0
         self._changed_agents: dict[Target, set[WorkerNews]] | None = {}
@@ -124,6 +125,7 @@ class WorkflowRows:
         self._answers.clear()
         for run in buffered.runs.values():
             self._remember(run)
+        self._empty_tables.difference_update(table for table, _ in buffered.tags)
         if buffered.counters:
             self._counters = _Counters(*buffered.counters[1:-1])
             self._newest_run = self._counters.last_number
@@ -187,7 +189,7 @@ class WorkflowRows:
     def run_numbered(self, number: int) -> RunRecord | None:
         run = self._records.get(number)
         if run is None and number and (rows := self._look_up("runs", "WHERE number = ?", number)):
-            run = RunRecord._make(rows[0])
+            run = RunRecord(*rows[0], *self._tags_and_priority(number))
             run = run._replace(
                 status=RunStatus(run.status),
                 cancel=Cancel(run.cancel),
@@ -196,6 +198,23 @@ class WorkflowRows:
             )
             self._remember(run)
         return run
+
+    def _tags_and_priority(self, number: int) -> tuple[Any, ...]:
+        """Return the last two fields of a stored run or schedule."""
+        if "tags" in self._empty_tables and "priorities" in self._empty_tables:
+            return (), 0
+        tags = tuple([row[1] for row in self._look_up("tags", "WHERE number = ? ORDER BY tag", number)])
+        return tags, sum([row[1] for row in self._look_up("priorities", "WHERE number = ?", number)])
+
+    def _priority_of(self, number: int) -> int:
+        run = None if "priorities" in self._empty_tables else self.run_numbered(number)
+        return run.priority if run else 0
+
+    def _remove_tags(self, owner: RunRecord | Schedule) -> None:
+        """Remove the tags and the priority. Even a deletion of nothing would change the digest of an older entry."""
+        if owner.tags or owner.priority:
+            for table in ("tags", "priorities", "urgent_runs"):
+                self._delete(table, "number = ?", owner.number)
 
     def _repeated[T](self, query: Callable[..., T], *arguments: object) -> T:
         """Run a look-up, unless no stored row has changed since its last answer. Workers ask the same many times."""
@@ -238,6 +257,10 @@ class WorkflowRows:
         before = None if is_new else self.run_numbered(number)
         self._newest_run = max(self._newest_run, number)
         self._to_buffer().add(run, self._record_change("runs", run_sum(run)), before)
+        if before is None and (run.tags or run.priority):
+            for table, row in tag_rows(run):
+                self.buffered.tags.append((table, (*row, self._record_change(table, row_sum(*portable(row))))))
+                self._empty_tables.discard(table)
         self._remember(run)
         if (queue := self._queues.get(names)) is not None:
             queue = self._queues[names] = [each for each in queue if each.number != number]

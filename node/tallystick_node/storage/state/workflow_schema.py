@@ -10,13 +10,14 @@ import enum
 from collections.abc import Sequence
 from contextlib import closing
 from operator import itemgetter
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, cast, get_type_hints
 
 from tallystick_node.core.workflows.records import RunRecord
 from tallystick_node.storage.checksums import check_sum, row_sum, row_sum_for
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.permits import PERMIT_TABLES
+from tallystick_node.storage.state.run_tags import RUN_COLUMNS, TAG_TABLE_NAMES, UNPAIRED_TAG_ROWS
 
 WORKFLOW_TABLES: Final = (
     """CREATE TABLE workflows (
@@ -104,7 +105,7 @@ STAGE_TABLE: Final = """CREATE TABLE workflow_stage (
 TABLES_OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
 TABLES_OF_AGENTS: Final = ("runs", "messages", "schedules")
 
-_RUN_TYPES: Final = tuple(get_type_hints(RunRecord).values())
+_RUN_TYPES: Final = tuple(get_type_hints(RunRecord).values())[:RUN_COLUMNS]
 _texts_of_run: Final = itemgetter(*[at for at, each in enumerate(_RUN_TYPES) if each is str])
 _sum_of_ascii_run: Final = row_sum_for(*_RUN_TYPES)
 
@@ -138,11 +139,14 @@ def check_workflows(sql: SqliteConnection) -> None:
         load_stage(sql)
     others = ("workflows", "budgets", "usage", "permits", "permit_times", "pending_cancels", "pending_wakes")
     of_erasures = ("payload_releases", "run_writes")
-    for table in sorted(present.intersection((*others, *of_erasures, *TABLES_OF_AGENTS, *TABLES_OF_RUNS))):
+    for table in sorted(
+        present.intersection((*others, *of_erasures, *TAG_TABLE_NAMES, *TABLES_OF_AGENTS, *TABLES_OF_RUNS))
+    ):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 checked_row(sql, table, row)
     unpaired = [
+        *UNPAIRED_TAG_ROWS,
         "permits WHERE run AND run NOT IN (SELECT number FROM runs WHERE status < 4)",
         "runs WHERE NOT EXISTS (SELECT 1 FROM run_texts WHERE run = number AND which = 1)",
         *(f"{table} WHERE run NOT IN (SELECT number FROM runs)" for table in TABLES_OF_RUNS),
@@ -163,8 +167,10 @@ def checked_row(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[A
 def run_sum(run: RunRecord) -> int:
     """Return the checksum of the row of a run."""
     if "".join(_texts_of_run(run)).isascii():
-        return _sum_of_ascii_run(run)
-    return row_sum(*portable([int(each) if isinstance(each, int) else each for each in run]))
+        return _sum_of_ascii_run(run[:RUN_COLUMNS])
+    return row_sum(
+        *portable([int(each) if isinstance(each, int) else each for each in cast("Sequence[Value]", run[:RUN_COLUMNS])])
+    )
 
 
 def portable(columns: Sequence[Value]) -> list[Value]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final
+from itertools import product
+from typing import Final, cast
 
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import (
@@ -29,6 +30,7 @@ from tallystick_node.storage.state.due_work import DueWork
 from tallystick_node.storage.state.inboxes import Inboxes
 from tallystick_node.storage.state.run_listings import RunListings
 from tallystick_node.storage.state.run_output import RunOutput
+from tallystick_node.storage.state.run_tags import SCHEDULE_COLUMNS, tag_rows
 from tallystick_node.storage.state.run_waits import LINKS, RunWaits
 from tallystick_node.storage.state.workflow_rows import AGENT, IN_QUEUE, QUEUE_ORDER, WorkerNews
 from tallystick_node.storage.state.workflow_schema import TABLES_OF_AGENTS, TABLES_OF_RUNS
@@ -201,6 +203,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
             self._delete(table, "run = ?", run.number)
         self._delete("runs", "number = ?", run.number)
         self.remove_budget(run.number)
+        self._remove_tags(run)
         self._forget(run.number)
         self._note(run.target)
 
@@ -218,6 +221,10 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
             self._pass_links_up(target.namespace, number)
         for table in TABLES_OF_RUNS:
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {AGENT})", *names)
+        for table, owners in product(("tags", "priorities", "urgent_runs"), ("runs", "schedules")):
+            which = f"number IN (SELECT number FROM {owners} WHERE {AGENT})"
+            if self._select(table, f"WHERE {which} LIMIT 1", *names):  # As in `_remove_tags`.
+                self._delete(table, which, *names)
         for (number,) in self._sql.rows(f"SELECT number FROM runs WHERE {AGENT}", names):
             self._forget(number)
         self._queues.pop(names, None)
@@ -309,16 +316,22 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         return [each for _, number in due for each in self._schedules("WHERE number = ?", number)]
 
     def save_schedule(self, schedule: Schedule) -> None:
-        self._put("schedules", schedule)
+        self._put("schedules", cast("Sequence[Value]", schedule[:SCHEDULE_COLUMNS]))
+        tags, priority = self._tags_and_priority(schedule.number)
+        if (tags, priority) != (schedule.tags, schedule.priority):
+            self._remove_tags(schedule._replace(tags=tags, priority=priority))
+            for table, row in tag_rows(schedule):
+                self._put(table, row)
         self._due_rows.note(DUE_SCHEDULES, schedule, schedule.due_unix_ms)
         self._note(Target(schedule.namespace, schedule.agent), [WorkerNews(schedule.workflow, is_for_all=True)])
 
     def remove_schedule(self, schedule: Schedule) -> None:
         self._delete("schedules", "number = ?", schedule.number)
         self.remove_budget(schedule.number)
+        self._remove_tags(schedule)
 
     def _schedules(self, which: str, *values: Value) -> list[Schedule]:
-        return [Schedule(*row) for row in self._select("schedules", which, *values)]
+        return [Schedule(*row, *self._tags_and_priority(row[0])) for row in self._select("schedules", which, *values)]
 
 
 def pause_workflows(sql: SqliteConnection) -> None:
