@@ -66,7 +66,7 @@ def serve(config_file: Path | None, exit_with_parent: int | None, **flags: objec
 
     You can give each setting as a flag (--node-id a), as an environment variable (TALLYSTICK_NODE_ID=a), or as a line
     of the --config file (node_id = "a"). Flags override variables, and variables override the file. Without --member,
-    the node forms a cluster of its own. On SIGHUP, the node reads its TLS files again.
+    the node forms a cluster of its own. The node notices renewed TLS files by itself.
 
     \b
     Examples:

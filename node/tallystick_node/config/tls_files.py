@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+from dataclasses import astuple
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,6 +26,18 @@ def check_tls_files(tls: TLSConfig) -> None:
         _check_authority("tls_peer_ca", tls.peer_ca)
     if (tls.peer_cert, tls.peer_key) != (tls.cert, tls.key):
         _check_pair("tls_peer_cert", tls.peer_cert, "tls_peer_key", tls.peer_key)
+
+
+def digests_of(tls: TLSConfig) -> list[bytes]:
+    """Return a digest of each file, or b"" if it can't be read. Times would miss a swapped symlink or a copied file."""
+    return [_digest_of(path) for path in dict.fromkeys(astuple(tls))]
+
+
+def _digest_of(path: Path) -> bytes:
+    try:
+        return hashlib.sha256(path.read_bytes()).digest()
+    except OSError:
+        return b""
 
 
 def _check_authority(setting: str, path: Path) -> None:

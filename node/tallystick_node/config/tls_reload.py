@@ -24,10 +24,9 @@ class TLSReload:
         """Add a part: `load` reads the files and may raise, and `use` gets its result once all parts are loaded."""
         self._parts.append(lambda: partial(use, load()))
 
-    def reload(self) -> None:
-        """Replace all parts. If one cannot be loaded, raise its error and change nothing."""
-        for use in [load() for load in self._parts]:
-            use()
+    def load(self) -> list[Callable[[], None]]:
+        """Load all parts, on any thread, and return the functions that put them to use. Raise the first error."""
+        return [load() for load in self._parts]
 
     def grpc_server(self, ca: Path | None, cert: Path, key: Path) -> grpc.ServerCredentials:
         """Return the credentials for one port. Without `ca`, clients need no certificate."""

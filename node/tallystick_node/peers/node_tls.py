@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -13,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import grpc
 
 from tallystick._encryption.pem import read_pem
-from tallystick_node.config.tls_files import check_tls_files
+from tallystick_node.config.tls_files import check_tls_files, digests_of
 from tallystick_node.config.tls_reload import TLSReload
 from tallystick_node.config.values import ConfigError, TLSConfig
 from tallystick_node.peers.grpc_setup import PeerCredentials, mutual_context, read_peer_credentials
@@ -37,16 +39,25 @@ UNNAMED: Final = "CERTIFICATE_UNNAMED"
 _SOON_MS: Final = 14 * 86_400_000
 """Remaining time at which a certificate counts as expiring soon; a tenth of its lifetime, if that is shorter."""
 
+TLS_LOOK_S: Final = 2.0
+"""How often a node looks whether its TLS files have changed. It uses them once two looks have found the same."""
+TLS_AGAIN_S: Final = 60.0
+"""After this long, a node tries TLS files again that it has refused, since a certificate may have become valid."""
+
 
 class NodeTLS:
     """Makes the credentials of the ports, and replaces all of them if the files have changed.
 
     Args:
         peers: the credentials that the links share. They are changed in place.
+        digests: those of the files from before anything was made of them.
     """
 
-    def __init__(self, node_id: str, files: TLSConfig, peers: PeerCredentials, certificates: Certificates) -> None:
-        self._node_id, self._files = node_id, files
+    def __init__(
+        self, node_id: str, files: TLSConfig, peers: PeerCredentials, certificates: Certificates, digests: list[bytes]
+    ) -> None:
+        self._node_id, self._files, self._in_use = node_id, files, digests
+        self._is_asked = asyncio.Event()
         self.parts = TLSReload()
         self.parts.add(partial(certificates.load, files), certificates.use)
         self.parts.add(self._load_for_peers, peers.connect_with)
@@ -66,17 +77,42 @@ class NodeTLS:
         return self.parts.server_context(context, load)
 
     def reload(self) -> None:
-        """Read the files again. If any of them is bad, log that and keep all of the old ones."""
-        try:
-            check_tls_files(self._files)
-            self.parts.reload()
-        except (ConfigError, OSError, ValueError) as error:
-            log.error(
-                "the TLS files cannot be used: the node keeps those that it has, but correct them before it restarts",
-                extra={"event": "tls_reload_failed", "why": str(error)},
-            )
-        else:
+        """Have `follow_files` read the files now, whether or not they have changed."""
+        self._is_asked.set()
+
+    async def follow_files(self) -> None:
+        """Use changed files once they have come to rest, since a key and its certificate may not come together."""
+        clock = asyncio.get_running_loop().time
+        seen, refused, again_s = self._in_use, self._in_use, 0.0
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_asked.wait(), TLS_LOOK_S)
+            is_asked = self._is_asked.is_set()
+            self._is_asked.clear()
+            before, seen = seen, await asyncio.to_thread(digests_of, self._files)
+            if not (is_asked or (before == seen != self._in_use and (seen != refused or clock() >= again_s))):
+                continue
+            try:
+                uses = await asyncio.to_thread(self._load, seen)
+            except (ConfigError, OSError, ValueError) as error:
+                refused, again_s = seen, clock() + TLS_AGAIN_S
+                log.error(
+                    "the TLS files cannot be used: the node keeps those that it has, but correct them before it "
+                    "restarts",
+                    extra={"event": "tls_reload_failed", "why": str(error)},
+                )
+                continue
+            for use in uses:
+                use()
+            self._in_use = seen
             log.info("the TLS files were read again, and new connections use them", extra={"event": "tls_reloaded"})
+
+    def _load(self, digests: list[bytes]) -> list[Callable[[], None]]:
+        check_tls_files(self._files)
+        uses = self.parts.load()
+        if digests_of(self._files) != digests:  # A port might have got the old key with the new certificate.
+            raise ValueError("they have changed while the node was reading them")
+        return uses
 
     def _load_for_peers(self) -> PeerCredentials:
         files = self._files
@@ -104,8 +140,6 @@ class _Certificate(NamedTuple):
 
 class Certificates:
     """Alarms for the certificates of one node: expired, about to expire, or without the node's name.
-
-    A node reads its certificates at its start and on SIGHUP, so an alarm ends only with one of these.
 
     Args:
         tls: TLS settings of the node, or None.
@@ -154,7 +188,7 @@ class Certificates:
 
 
 def _alarms(each: _Certificate, now_ms: int, *, has_peers: bool) -> Iterator[tuple[str, str]]:
-    advice = "Install a new one, and send the node SIGHUP or restart it"
+    advice = "Replace the file with a new certificate"
     if now_ms >= each.ends_ms:
         yield f"{EXPIRED}:{each.setting}", f"{each.path} expired on {_date(each.ends_ms)}. {advice}"
     elif now_ms < each.begins_ms:

@@ -25,6 +25,7 @@ from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.api.call_stream import FramesAddress, server_context
 from tallystick_node.api.server import ServerTLS
 from tallystick_node.config.parsers import split_address
+from tallystick_node.config.tls_files import digests_of
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica_digests import ReplicaDivergedError
@@ -73,11 +74,12 @@ class Node:
         self._log_missing_at_s = host.clock() + _LOG_MISSING_S
         self._fatal: asyncio.Future[NoReturn] = asyncio.get_running_loop().create_future()
         """Fails with an error that other parts than consensus report and that must stop the node."""
+        digests = [] if config.tls is None else digests_of(config.tls)
         self._parts = NodeParts(config, host, tuning, data, self._fail, self._stop_if_removed, founders)
         self.maintenance = self._parts.maintenance
         self._tls: NodeTLS | None = None
         if config.tls is not None and self._parts.credentials is not None:
-            self._tls = NodeTLS(config.node_id, config.tls, self._parts.credentials, self._parts.certificates)
+            self._tls = NodeTLS(config.node_id, config.tls, self._parts.credentials, self._parts.certificates, digests)
 
     @property
     def is_leader(self) -> bool:
@@ -179,6 +181,8 @@ class Node:
             tasks.start("readiness", parts.readiness.run)
         if (jwts := parts.authenticator.jwts) is not None:
             tasks.start("jwt keys", jwts.keys.run)
+        if self._tls is not None:
+            tasks.start("tls files", self._tls.follow_files, restarts=True)
         if self._config.auto_join:
             tasks.start("auto join", parts.auto_join.run, restarts=True)
         tasks.start("consensus", partial(parts.runner.run, self))

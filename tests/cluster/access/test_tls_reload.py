@@ -1,4 +1,4 @@
-"""On SIGHUP, nodes use new TLS files on all ports and links without a restart, unless the files are bad."""
+"""Nodes use new TLS files on all ports and links without a restart, unless the files are bad."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import signal
 import ssl
+from collections.abc import Callable
 from pathlib import Path
 
 import psutil
@@ -27,9 +28,13 @@ def make_certs(folder: Path) -> Path:
 
 
 async def hang_up(cluster: Cluster, node_id: str, event: str) -> None:
+    await logged_after(cluster, node_id, event, lambda: cluster.nodes[node_id].signal(signal.SIGHUP))
+
+
+async def logged_after(cluster: Cluster, node_id: str, event: str, change: Callable[[], object]) -> None:
     node = cluster.nodes[node_id]
     before = node.log_text().count(event)
-    node.signal(signal.SIGHUP)
+    change()
 
     async def is_logged() -> bool:
         return node.log_text().count(event) > before
@@ -85,6 +90,38 @@ async def test_all_ports_and_links_use_the_new_files_and_bad_ones_change_nothing
         for node, before in logged.items():  # links would fall back to gRPC if TCP had the old files
             assert "CERTIFICATE_VERIFY_FAILED" not in node.log_text()[before:]
     addresses.close()
+
+
+async def test_a_node_notices_renewed_files_without_a_signal(tmp_path: Path) -> None:
+    first = make_certs(tmp_path / "first")
+    second, third = (Path(shutil.copytree(first, tmp_path / name)) for name in ("second", "third"))
+    for folder in (second, third):  # as the manual says
+        (folder / "node-a.pem").unlink()
+        (folder / "node-a-key.pem").unlink()
+        make_certs(folder)
+    mounted = tmp_path / "mounted"  # as Kubernetes mounts a Secret
+    mounted.mkdir()
+    (mounted / "..data").symlink_to(first)
+    for each in first.iterdir():
+        (mounted / each.name).symlink_to(f"..data/{each.name}")
+
+    def swap() -> None:
+        (mounted / "..new").symlink_to(second)
+        (mounted / "..new").replace(mounted / "..data")
+
+    expected = {folder: {(folder / "node-a.pem").read_text()} for folder in (second, third)}
+    async with Cluster(tmp_path, node_ids="a", certs=mounted) as cluster:
+        for change, event, in_use in (
+            (swap, "tls_reloaded", second),
+            ((second / "node-a-key.pem").unlink, "tls_reload_failed", second),
+            (lambda: shutil.copy(third / "node-a-key.pem", second), "tls_reload_failed", second),
+            (lambda: shutil.copy(third / "node-a.pem", second), "tls_reloaded", third),
+        ):
+            await logged_after(cluster, "a", event, change)
+            assert set(await presented(cluster, "a", first)) == expected[in_use]
+        async with cluster.connect(timeout_s=WAIT_S) as client:
+            await client.agent("x").append(ops.increment("/n"))
+        assert [cluster.nodes["a"].log_text().count(each) for each in ("node_started", "tls_reloaded")] == [1, 2]
 
 
 @pytest.mark.long
