@@ -449,6 +449,8 @@ class WorkflowStore:
         status: str | Iterable[str] | None,
         since: datetime | timedelta | None = None,
         until: datetime | timedelta | None = None,
+        *,
+        below: int = 0,
     ) -> AsyncGenerator[workflow_pb2.ListRunsResponse]:
         check_text(prefix=prefix, agent=agent, workflow=workflow)
         request = workflow_pb2.ListRunsRequest(
@@ -457,11 +459,12 @@ class WorkflowStore:
             agent=agent,
             workflow=workflow,
             statuses=status_numbers(status),
+            below=below,
             limit=_PAGE,
         )
         while True:
             page = await self.read(lambda stub: stub.ListRuns, request)
-            if not request.below:  # A `timedelta` counts back from cluster time, which only this answer tells.
+            if request.below == below:  # A `timedelta` counts back from cluster time, which only this answer tells.
                 request.since_unix_ms = _past_unix_ms("since", since, page.now_unix_ms)
                 request.until_unix_ms = _past_unix_ms("until", until, page.now_unix_ms)
             first, end = request.since_unix_ms, request.until_unix_ms or math.inf

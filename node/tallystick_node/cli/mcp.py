@@ -17,6 +17,7 @@ from tallystick_node.cli.errors import CliError, ExitCode, failure_for
 @click.command()
 @click.option("--write", is_flag=True, help="Also offer the tools that change agents and contexts.")
 @click.option("--answer", is_flag=True, help="Also let the model answer questions that are meant for people.")
+@click.option("--operate", is_flag=True, help="Also let the model retry and cancel runs.")
 @click.option("--create", is_flag=True, help="Create the store if the folder of --endpoints has none.")
 @click.option(
     "--actor", default="mcp", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
@@ -30,11 +31,11 @@ from tallystick_node.cli.errors import CliError, ExitCode, failure_for
     help="Largest result; larger ones come in pages.",
 )
 @connection_options
-def mcp(connection: Connection, actor: str, max_chars: int, *, write: bool, answer: bool, create: bool) -> None:
+def mcp(connection: Connection, actor: str, max_chars: int, *, create: bool, **flags: bool) -> None:
     """Serve one namespace to an MCP host, on standard input and output.
 
     Put this command into the configuration of your MCP host, which starts it and stops it by closing its input. The
-    model can only read, unless you pass --write or --answer.
+    model can only read, unless you pass --write, --answer or --operate.
 
     \b
     Example:
@@ -48,7 +49,7 @@ def mcp(connection: Connection, actor: str, max_chars: int, *, write: bool, answ
     # A thread waits for input, and would keep the process after a KeyboardInterrupt. Writes are atomic anyway.
     before = signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:
-        asyncio.run(_serve(connection, actor, max_chars, write=write, answer=answer, create=create))
+        asyncio.run(_serve(connection, actor, max_chars, flags, create=create))
     finally:
         signal.signal(signal.SIGINT, before)
 
@@ -58,9 +59,7 @@ for _option in mcp.params:
         _option.hidden = True  # the output is always JSON
 
 
-async def _serve(
-    connection: Connection, actor: str, max_chars: int, *, write: bool, answer: bool, create: bool
-) -> None:
+async def _serve(connection: Connection, actor: str, max_chars: int, flags: dict[str, bool], *, create: bool) -> None:
     try:
         from tallystick.integrations.mcp import create_server, serve_stdio
     except ImportError as error:
@@ -71,7 +70,7 @@ async def _serve(
     async with connection.open(actor=actor) as client:
         check = asyncio.create_task(_report_if_unreachable(client))
         try:
-            await serve_stdio(create_server(client, write=write, answer=answer, max_chars=max_chars))
+            await serve_stdio(create_server(client, max_chars=max_chars, **flags))
         finally:
             await cancel_and_wait(check)
 

@@ -18,7 +18,7 @@ def client(cluster):
 @pytest.fixture(scope="session")
 def host(cluster, client):
     options = ["-e", ",".join(cluster.endpoints), "-n", client.namespace, "--max-chars", str(MAX_CHARS)]
-    with start(*options, "--write", "--answer") as started:
+    with start(*options, "--write", "--answer", "--operate") as started:
         yield started
 
 

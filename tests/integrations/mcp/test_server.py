@@ -19,14 +19,19 @@ from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.folder import Store
 from tests.integrations.mcp.host import COMMAND, start
 
-WRITING = {"append", "create_checkpoint", "fork", "undo", "edit_context", "answer_question"}
+OPERATING = {"retry_run", "cancel_run"}
+WRITING = {"append", "create_checkpoint", "fork", "undo", "edit_context", "answer_question", *OPERATING}
 
 
 def test_tools_say_whether_they_write_and_have_plain_schemas(host):
     tools = host.request("list_tools").tools
     assert {each.name for each in tools if not each.annotations.read_only_hint} == WRITING
     assert {each.name for each in tools if each.annotations.destructive_hint} == WRITING - {"create_checkpoint", "fork"}
-    assert {each.name for each in tools if not each.annotations.idempotent_hint} == {"append", "edit_context"}
+    assert {each.name for each in tools if not each.annotations.idempotent_hint} == {
+        "append",
+        "edit_context",
+        "retry_run",
+    }
     for tool in tools:
         assert tool.description and jsonschema_rs.meta.is_valid(tool.input_schema)
         assert "$ref" not in json.dumps(tool.input_schema)
@@ -43,7 +48,7 @@ def test_without_write_nothing_can_be_changed(cluster, endpoints, namespace):
     with cluster.connect(namespace) as client, start("-e", endpoints, "-n", namespace, mode="legacy") as host:
         client.agent("a").append(ops.set("/n", 1))
         tools = host.request("list_tools").tools
-        assert len(tools) == 12 and not WRITING & {each.name for each in tools}
+        assert len(tools) == 18 and not WRITING & {each.name for each in tools}
         for tool in WRITING:
             with pytest.raises(MCPError, match="--answer" if tool == "answer_question" else "read-only"):
                 host.call(tool, agent="a", operations=[{"op": "set", "path": "/n", "value": 2}])
@@ -54,9 +59,14 @@ def test_without_write_nothing_can_be_changed(cluster, endpoints, namespace):
 
 
 @pytest.mark.parametrize(
-    ("flag", "offered"), [("--write", WRITING - {"answer_question"}), ("--answer", {"answer_question"})]
+    ("flag", "offered"),
+    [
+        ("--write", WRITING - {"answer_question", *OPERATING}),
+        ("--answer", {"answer_question"}),
+        ("--operate", OPERATING),
+    ],
 )
-def test_writing_and_answering_each_need_their_own_flag(endpoints, namespace, flag, offered):
+def test_writing_answering_and_operating_each_need_their_own_flag(endpoints, namespace, flag, offered):
     with start("-e", endpoints, "-n", namespace, flag) as host:
         assert WRITING & {each.name for each in host.request("list_tools").tools} == offered
         for tool in WRITING - offered:

@@ -92,5 +92,8 @@ async def answer_question(service: Service, given: AnswerQuestion) -> Record:
     return {"answered": given.id}
 
 
-ANSWER: Final = Tool(answer_question, writes=True, destroys=True)
-TOOLS: Final = (Tool(list_questions), Tool(read_question), ANSWER)
+TOOLS: Final = (
+    Tool(list_questions),
+    Tool(read_question),
+    Tool(answer_question, writes=True, destroys=True, flag="answer"),
+)

@@ -8,7 +8,7 @@ import typing
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from mcp import types
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema
@@ -42,6 +42,8 @@ _ADVICE: Final[Mapping[Reason, str]] = {
     Reason.CHECKPOINT_NOT_FOUND: "Check the name with list_checkpoints.",
     Reason.CONTEXT_NOT_FOUND: "Check the name with list_contexts.",
     Reason.QUESTION_NOT_FOUND: "Check the id with list_questions. The question may have been answered or withdrawn.",
+    Reason.RUN_NOT_FOUND: "Check the agent and the id with list_runs. Retention may have removed the run.",
+    Reason.RUN_CONFLICT: "Nothing was changed. Call read_run to see the status of the run.",
     Reason.PATH_NOT_FOUND: "Read a shorter path to see which keys or items there are.",
     Reason.SEQ_NOT_FOUND: "Call read_state without a seq: it returns the newest one.",
     Reason.SEQ_CONFLICT: "Nothing was written: the log has changed. Call read_state, check that your change is still "
@@ -126,12 +128,14 @@ class Tool:
     Attributes:
         destroys: it can replace or remove what is stored.
         is_idempotent: a second call with the same arguments changes nothing.
+        flag: the flag of the server that it needs if it writes.
     """
 
     run: Callable[[Service, Any], Awaitable[Record]]
     writes: bool = False
     destroys: bool = False
     is_idempotent: bool = True
+    flag: Literal["write", "answer", "operate"] = "write"
 
     @property
     def name(self) -> str:
