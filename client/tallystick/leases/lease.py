@@ -198,7 +198,7 @@ class Lease:
         return _Watched(self, self._ref, self._confirm)
 
     def _keep(self) -> None:
-        self._keeping = LateTask(self._until_renewal_s(), self._renew_until_lost)
+        self._keeping = self._leases.renewals.begin_after(self._until_renewal_s(), self._renew_until_lost)
 
     async def _raise_epoch(self) -> None:
         """Release the lease and acquire it again at once. If that fails in any way, the lease is lost."""

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._rpc.call_limits import REQUEST_LEASES
+from tallystick._util.late_task import LateTask
 from tallystick._util.routines import routine
 from tallystick.errors import Reason, TallystickError, error_for
 from tallystick.leases.watchdog import Watchdog
@@ -88,6 +89,11 @@ class Renewals:
         """Wait for the next attempt to renew a lease."""
         with routine(AwaitsRenewal(self._calls)):
             await asyncio.sleep(seconds)
+
+    def begin_after(self, seconds: float, renew: Callable[[], Coroutine[object, object, None]]) -> LateTask:
+        """Return the task that renews a lease, which begins when its first renewal is due."""
+        with routine(AwaitsRenewal(self._calls)):
+            return LateTask(seconds, renew)
 
     async def renew_single(self, request: lease_pb2.RenewLeaseRequest, timeout_s: float | None) -> Sequence[int]:
         """Renew one lease at once. For the lease of a worker, return the numbers of the runs that it has lost.

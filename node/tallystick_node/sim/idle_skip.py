@@ -24,6 +24,7 @@ from msgspec import Struct, field
 
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import Endpoint
+from tallystick._util.late_task import LateTask
 from tallystick._util.routines import ROUTINE
 from tallystick.contexts.leader_contact import AwaitsCheck, Contact, LeaderContacts
 from tallystick.errors import TallystickError
@@ -345,10 +346,10 @@ def _sort_timers(
             else:
                 finds_nothing = tick.peer_id is None or is_unreachable(process.name, tick.peer_id)
                 (found.repeating if finds_nothing else found.waking).append(timer)
-        elif _task_woken_by(timer, tasks) is None:
-            found.others.append(timer)
         elif isinstance(mark := _routine_of(timer), AwaitsRenewal) and not is_cut_off(mark.calls, is_unreachable):
             found.renewals.append(timer)
+        elif _task_woken_by(timer, tasks) is None:
+            found.others.append(timer)
         else:
             found.waking.append(timer)
     return found
@@ -368,8 +369,10 @@ def _task_woken_by(timer: ScheduledCall, tasks: Mapping[object, asyncio.Task[Any
 
 
 def _routine_of(timer: ScheduledCall) -> object:
-    """Return the mark of the client's task that the timer wakes, or None."""
+    """Return the mark of the client's task that the timer wakes or begins, or None."""
     task, mark = timer.context.get(ROUTINE, (None, None))
+    if isinstance(getattr(timer.callback, "__self__", None), LateTask):
+        return mark
     is_own = timer.process is None and timer.args and timer.args[0] is getattr(task, "_fut_waiter", None)
     return mark if is_own else None
 
