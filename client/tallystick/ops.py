@@ -24,7 +24,19 @@ from tallystick._model.json import encode
 from tallystick._model.log import Operation, OperationKind
 from tallystick.errors import Invalid, Reason
 
-__all__ = ["Operation", "OperationKind", "add", "append", "delete", "increment", "insert", "merge", "replace", "set"]
+__all__ = [
+    "Operation",
+    "OperationKind",
+    "add",
+    "append",
+    "delete",
+    "increment",
+    "insert",
+    "merge",
+    "replace",
+    "set",
+    "trim",
+]
 
 _POINTER: Final = re.compile(r"(?:/(?:[^~/]|~[01])*)*")
 
@@ -55,6 +67,20 @@ def merge(path: str, patch: object) -> Operation:
 def append(path: str, value: object) -> Operation:
     """Append the value to the list at the path. A missing list is created."""
     return Operation(OperationKind.APPEND, _pointer(path), encode_object(value))
+
+
+def trim(path: str, keep: int) -> Operation:
+    """Keep only the last `keep` items of the list at the path. A shorter or missing list stays as it is.
+
+    The log records a `delete` for each removed item, and still has the mutation that added it. One write can remove up
+    to 10,000 items.
+
+    Example:
+        await agent.append(ops.append("/messages", message), ops.trim("/messages", keep=100))
+    """
+    if isinstance(keep, bool) or not isinstance(keep, int) or keep < 0:
+        raise Invalid("keep must be a whole number from 0 on", reason=Reason.INVALID_OPERATION, metadata={"path": path})
+    return Operation(OperationKind.TRIM, _pointer(path), encode(keep))
 
 
 def insert(path: str, value: object) -> Operation:

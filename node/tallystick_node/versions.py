@@ -51,6 +51,10 @@ class Since(enum.IntEnum):
     """The end of a step can have details, such as the request to a model."""
     RETRIES_FROM_CALLS = 9
     """The retry of a run can name a call to make again."""
+    TRIMMED_LISTS = 9
+    """An operation can remove the oldest items of a list."""
+    CHAINS = 9
+    """A run can continue as another call of a workflow."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

@@ -48,6 +48,8 @@ def operations(draw: st.DrawFn) -> Operation:
         tokens = (*tokens[:-1], draw(st.sampled_from(["0", "1", "-"])))
     if kind is OperationKind.INCREMENT:
         value = draw(st.one_of(st.integers(-3, 3), st.floats(-2, 2)))
+    if kind is OperationKind.TRIM:
+        value = draw(st.integers(0, 3))
     return Operation(kind, tokens, b"" if kind is OperationKind.DELETE else canonical_json(value))
 
 

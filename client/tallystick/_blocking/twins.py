@@ -13,7 +13,7 @@ from datetime import datetime, timedelta, tzinfo
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, Self, overload
 
 from tallystick._blocking.portal import Portal, SyncIterator
 from tallystick._blocking.run import (
@@ -2213,6 +2213,41 @@ class SyncAgent:
                 self._inner.start(workflow, *args, id=id, at=at, timeout=timeout, if_busy=if_busy, **kwargs)
             ),
         )
+
+    @overload
+    def continue_as[**P](self, workflow: Startable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> NoReturn: ...
+
+    @overload
+    def continue_as(self, workflow: str, /, *args: object, **kwargs: object) -> NoReturn: ...
+
+    def continue_as(self, workflow: Workflow[Any] | str, /, *args: object, **kwargs: object) -> NoReturn:
+        """In a workflow of this agent, end the function, and let the run continue as a new call of a workflow.
+
+        The successor begins with an empty history, so such a chain can make any number of calls. One write ends this
+        link and stores the next. The whole chain is one run with one id, which ends when a link returns, fails or is
+        cancelled. Its handle, output, timeout, budget, children and waiting messages carry over, and the agent's other
+        runs wait for its end. A retry continues the link that has failed.
+
+        The call never returns. It leaves the function with a `BaseException`, so `finally` blocks run first. So do
+        `except BaseException` blocks, which must raise it again, and shouldn't undo anything. If the run is being
+        cancelled, it ends as cancelled instead.
+
+        Example:
+            @tallystick.workflow
+            def migrate(agent, cursor=0):
+                for _ in range(100):
+                    if (cursor := copy_batch(cursor)) is None:
+                        return "done"
+                agent.continue_as(migrate, cursor)
+
+        Args:
+            workflow: The successor, or its name. Its declared budget applies only if the run has none so far.
+            args, kwargs: The arguments for the workflow, as for `start`. This call has no options of its own.
+
+        Raises:
+            Invalid: The calling code is in a step or a tool, or belongs to no workflow of this agent.
+        """
+        return self._portal.run(self._inner.continue_as(workflow, *args, **kwargs))
 
     def get_run(self, id: Key) -> SyncRunHandle[Any]:
         """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""

@@ -57,6 +57,7 @@ _KINDS: Final = {
     OperationKind.INCREMENT: state_pb2.OPERATION_KIND_INCREMENT,
     OperationKind.REPLACE: state_pb2.OPERATION_KIND_REPLACE,
     OperationKind.ADD: state_pb2.OPERATION_KIND_ADD,
+    OperationKind.TRIM: state_pb2.OPERATION_KIND_TRIM,
 }
 _KINDS_BACK: Final = {number: kind for kind, number in _KINDS.items()}
 

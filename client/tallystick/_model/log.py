@@ -64,6 +64,8 @@ class OperationKind(enum.StrEnum):
     REPLACE = "replace"
     ADD = "add"
     """Only in requests: a log has a `SET` in its place, or nothing."""
+    TRIM = "trim"
+    """Only in requests: a log has a `DELETE` for each item that was removed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from copy import replace
 from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, NoReturn, Self, cast, overload
 
 from tallystick import ops
 from tallystick._model import convert
@@ -100,6 +100,7 @@ from tallystick.schemas.pydantic_models import Model, ModelInstance, TypedSnapsh
 from tallystick.schemas.version_cache import has_no_state
 from tallystick.v1 import common_pb2, reads_pb2
 from tallystick.workflows import handle
+from tallystick.workflows.chains import Continued
 from tallystick.workflows.decorator import Startable, Workflow, budget_of, stored_call
 from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.handle import RunHandle
@@ -1417,6 +1418,39 @@ class Agent:
         request = start_request(self._ref, name, id, at, timeout, if_busy, budget_of(workflow), is_own_budget=is_own)
         agent, run_id = await handle.start(self._workflows, request, arguments)
         return RunHandle(self._workflows, agent, run_id, None if isinstance(workflow, str) else workflow.types)
+
+    @overload
+    async def continue_as[**P](self, workflow: Startable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> NoReturn: ...
+    @overload
+    async def continue_as(self, workflow: str, /, *args: object, **kwargs: object) -> NoReturn: ...
+    async def continue_as(self, workflow: Workflow[Any] | str, /, *args: object, **kwargs: object) -> NoReturn:  # type: ignore[misc]
+        """In a workflow of this agent, end the function, and let the run continue as a new call of a workflow.
+
+        The successor begins with an empty history, so such a chain can make any number of calls. One write ends this
+        link and stores the next. The whole chain is one run with one id, which ends when a link returns, fails or is
+        cancelled. Its handle, output, timeout, budget, children and waiting messages carry over, and the agent's other
+        runs wait for its end. A retry continues the link that has failed.
+
+        The call never returns. It leaves the function with a `BaseException`, so `finally` blocks run first. So do
+        `except BaseException` blocks, which must raise it again, and shouldn't undo anything. If the run is being
+        cancelled, it ends as cancelled instead.
+
+        Example:
+            @tallystick.workflow
+            async def migrate(agent, cursor=0):
+                for _ in range(100):
+                    if (cursor := await copy_batch(cursor)) is None:
+                        return "done"
+                await agent.continue_as(migrate, cursor)
+
+        Args:
+            workflow: The successor, or its name. Its declared budget applies only if the run has none so far.
+            args, kwargs: The arguments for the workflow, as for `start`. This call has no options of its own.
+
+        Raises:
+            Invalid: The calling code is in a step or a tool, or belongs to no workflow of this agent.
+        """
+        self._execution("continue_as").continue_as(Continued(workflow, args, kwargs, self._calls.trace_of_start()))
 
     def get_run(self, id: Key) -> RunHandle[Any]:  # noqa: A002
         """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""

@@ -37,7 +37,7 @@ class _Body(BaseModel):
 class NewOperation(_Body):
     """A change of the state. `path` is a JSON Pointer, and only `delete` has no `value`."""
 
-    kind: Literal["set", "add", "delete", "merge", "append", "insert", "increment", "replace"]
+    kind: Literal["set", "add", "delete", "merge", "append", "insert", "increment", "replace", "trim"]
     path: str = ""
     value: Any = None
 

@@ -128,8 +128,9 @@ class Store:
         found = []
         async for page in self._workflows.pages(prefix, "", "", [each for each in RunStatus if not each.has_ended]):
             for run in page.runs:
-                is_due = run.started_unix_ms > 0 or run.due_unix_ms <= page.now_unix_ms
-                found.append(OpenRun(run.agent, run.id, run.number, run.workflow, is_due, run.started_unix_ms > 0))
+                has_begun = bool(run.started_unix_ms or run.link.number)
+                is_due = has_begun or run.due_unix_ms <= page.now_unix_ms
+                found.append(OpenRun(run.agent, run.id, run.number, run.workflow, is_due, has_begun))
         return found
 
     async def question(self, agent: str, question_id: str) -> Question:

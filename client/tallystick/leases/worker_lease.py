@@ -42,30 +42,32 @@ class WorkerLease:
         self.ttl_s: Final = ttl_s
         self.is_one_command = False
         self._renewals, self._work = leases.renewals, work
-        self._held: dict[ClaimedLease, None] = {}
+        self._held: dict[int, ClaimedLease] = {}
         self._sleep: asyncio.Future[None] | None = None
         self._due_s = math.inf
 
     def add(self, lease: ClaimedLease) -> None:
         """Renew a lease from now on. If its claim was answered late, it is due before the others."""
-        self._held[lease] = None
+        if earlier := self._held.get(lease.number):  # The answer to its release is still on its way.
+            earlier.lose()  # A refusal names only the run, so it would end both.
+        self._held[lease.number] = lease
         if self._sleep is not None and self._next_time_s(lease.confirmed_s) < self._due_s:
             _resolve(self._sleep)
 
     def remove(self, lease: ClaimedLease) -> None:
         """Renew a lease no more."""
-        del self._held[lease]
+        del self._held[lease.number]
 
     async def run(self) -> None:
         """Renew the leases until this is cancelled."""
         while True:
-            oldest_s = min([lease.confirmed_s for lease in self._held], default=None)
+            oldest_s = min([lease.confirmed_s for lease in self._held.values()], default=None)
             self._due_s = math.inf if oldest_s is None else self._next_time_s(oldest_s)
             if self._due_s > self.clock() + _EARLY_S:
                 await self._sleep_until_due()
                 continue
             self._lose_expired()
-            if not all(await asyncio.gather(*map(self._renew, self._groups(list(self._held))))):
+            if not all(await asyncio.gather(*map(self._renew, self._groups(list(self._held.values()))))):
                 await self._renewals.sleep(RETRY_PAUSE_S)
 
     def blocked_renewals(self, leases: Sequence[ClaimedLease]) -> list[BlockedRenewal]:
@@ -122,7 +124,7 @@ class WorkerLease:
         return True
 
     def _lose_expired(self) -> None:
-        for lease in [each for each in self._held if not each.is_held]:
+        for lease in [each for each in self._held.values() if not each.is_held]:
             lease.lose()
 
 

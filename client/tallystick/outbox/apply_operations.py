@@ -63,7 +63,9 @@ def apply_operation(state: JSON, operation: Operation) -> JSON:
     kind = operation.kind
     if kind is OperationKind.REPLACE:
         return value
-    if kind is OperationKind.INSERT:
+    if kind is OperationKind.TRIM:
+        changed = _apply_at_path(state, tokens, lambda items: _trim(items, value), parents=True)
+    elif kind is OperationKind.INSERT:
         changed = _apply_at_path(state, tokens[:-1], lambda items: _insert(items, tokens[-1], value), parents=False)
     elif kind is OperationKind.SET and tokens and tokens[-1] == _END:
         changed = _apply_at_path(state, tokens[:-1], lambda items: _at_end(items, value), parents=True)
@@ -93,7 +95,9 @@ def _leaf(kind: OperationKind, value: JSON) -> _Change:
 def _apply_at_path(node: Side, tokens: list[str], change: _Change, *, parents: bool) -> Side:
     """Return the node with a change at the path `tokens`. Missing nodes are created if `parents` is True."""
     if isinstance(node, MissingType):
-        return reduce(lambda inner, token: {token: _there(inner)}, reversed(tokens), change(NOTHING))
+        if isinstance(made := change(NOTHING), MissingType):
+            return NOTHING
+        return reduce(lambda inner, token: {token: inner}, reversed(tokens), made)
     if not tokens:
         return change(node)
     token, rest = tokens[0], tokens[1:]
@@ -146,6 +150,16 @@ def _append(current: Side, value: JSON) -> Side:
     raise _invalid_operation("only a list can be appended to")
 
 
+def _trim(current: Side, keep: JSON) -> Side:
+    if isinstance(keep, bool) or not isinstance(keep, int) or keep < 0:
+        raise _invalid_operation("the number of items to keep must be a whole number from 0 on")
+    if isinstance(current, MissingType):
+        return NOTHING
+    if isinstance(current, list):
+        return current[max(0, len(current) - keep) :]
+    raise _invalid_operation("only a list can be trimmed")
+
+
 def _increment(current: Side, by: JSON) -> Side:
     number = 0 if isinstance(current, MissingType) else current
     if isinstance(number, bool) or not isinstance(number, int | float):
@@ -179,12 +193,6 @@ def _index(items: list[JSON], token: str, *, may_end: bool = False) -> int:
     if 0 <= index < len(items) + (1 if may_end else 0):
         return index
     raise _invalid_operation(f"not a valid index for a list of {len(items)} items: {token[:20]!r}")
-
-
-def _there(value: Side) -> JSON:
-    if isinstance(value, MissingType):
-        raise _invalid_operation("the path does not exist")
-    return value
 
 
 def _invalid_operation(why: str) -> Invalid:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -16,7 +15,7 @@ from tallystick._shared.calls import calls_of
 from tallystick.sync import SyncClient
 from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.sync_cluster import SyncLocalCluster
-from tallystick.workflows.decorator import Workflow, workflows_in
+from tallystick.workflows.decorator import Workflow, with_neighbours
 from tallystick.workflows.execution import UNDER_TEST, UnderTest
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore
@@ -77,7 +76,7 @@ class _Driver:
         run: RunHandle[Any],
     ) -> None:
         self._cluster, self._client, self._blocking, self._run = cluster, client, blocking, run
-        self._workflows = _with_children(workflow.declared)
+        self._workflows = with_neighbours(workflow.declared)
         self._ahead_s = self._looked_s = 0.0
 
     async def finish(self, executed: asyncio.Event) -> None:
@@ -133,13 +132,3 @@ class _Driver:
         if run.due is None:
             return run.status is not RunStatus.WAITING
         return run.due.timestamp() <= time.time() + self._ahead_s
-
-
-def _with_children(workflow: Workflow[Any]) -> dict[str, Workflow[Any]]:
-    """Return it and the workflows that its module and theirs have, by name. Of two with one name, the nearer counts."""
-    found, seen, left = {workflow.name: workflow}, set(), [workflow]
-    for each in left:
-        if id(names := inspect.unwrap(each.function).__globals__) not in seen:
-            seen.add(id(names))
-            left.extend(found.setdefault(other.name, other) for other in workflows_in(*names.values()))
-    return found

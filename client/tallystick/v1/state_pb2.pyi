@@ -46,6 +46,10 @@ class _OperationKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Operati
     """replace the whole state (path is empty)"""
     OPERATION_KIND_ADD: _OperationKind.ValueType  # 8
     """SET unless the path has a value. Only in requests: the committed mutation has a SET in its place, or nothing."""
+    OPERATION_KIND_TRIM: _OperationKind.ValueType  # 9
+    """Keep the last items of the list at path; the value is their number. Only in requests: the committed mutation has a
+    DELETE of the index 0 for each item that was removed.
+    """
 
 class OperationKind(_OperationKind, metaclass=_OperationKindEnumTypeWrapper): ...
 
@@ -66,6 +70,10 @@ OPERATION_KIND_REPLACE: OperationKind.ValueType  # 7
 """replace the whole state (path is empty)"""
 OPERATION_KIND_ADD: OperationKind.ValueType  # 8
 """SET unless the path has a value. Only in requests: the committed mutation has a SET in its place, or nothing."""
+OPERATION_KIND_TRIM: OperationKind.ValueType  # 9
+"""Keep the last items of the list at path; the value is their number. Only in requests: the committed mutation has a
+DELETE of the index 0 for each item that was removed.
+"""
 Global___OperationKind: _TypeAlias = OperationKind  # noqa: Y015
 
 class _ContextChange:

@@ -204,6 +204,7 @@ class RunInfo(_message.Message):
     CANCEL_DETAIL_FIELD_NUMBER: _builtins.int
     UNREPORTED_FIELD_NUMBER: _builtins.int
     BUDGETED_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
     id: _builtins.str
     number: _builtins.int
@@ -288,6 +289,10 @@ class RunInfo(_message.Message):
     def budgeted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of ClaimRuns: the figures for which it or an ancestor has a budget"""
 
+    @_builtins.property
+    def link(self) -> Global___RunLink:
+        """absent unless it has continued as a successor"""
+
     def __init__(
         self,
         *,
@@ -335,14 +340,49 @@ class RunInfo(_message.Message):
         cancel_detail: _builtins.str = ...,
         unreported: _abc.Iterable[_builtins.str] | None = ...,
         budgeted: _abc.Iterable[_builtins.str] | None = ...,
+        link: Global___RunLink | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "awaited_limit", b"awaited_limit", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "budgeted", b"budgeted", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "priority", b"priority", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "tags", b"tags", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "awaited", b"awaited", "awaited_limit", b"awaited_limit", "behind", b"behind", "behind_ready_unix_ms", b"behind_ready_unix_ms", "behind_workflow", b"behind_workflow", "budgeted", b"budgeted", "cancel", b"cancel", "cancel_detail", b"cancel_detail", "conditions", b"conditions", "created_unix_ms", b"created_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "due_unix_ms", b"due_unix_ms", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "has_no_delays", b"has_no_delays", "has_no_lasting_steps", b"has_no_lasting_steps", "has_run_before", b"has_run_before", "holder", b"holder", "id", b"id", "is_free_of_pause", b"is_free_of_pause", "link", b"link", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "parent", b"parent", "priority", b"priority", "questions", b"questions", "ready_unix_ms", b"ready_unix_ms", "recoveries", b"recoveries", "result", b"result", "retries", b"retries", "schedule", b"schedule", "started_unix_ms", b"started_unix_ms", "status", b"status", "tags", b"tags", "takers", b"takers", "timeout_ms", b"timeout_ms", "token", b"token", "unreported", b"unreported", "usage", b"usage", "wants_message", b"wants_message", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunInfo: _TypeAlias = RunInfo  # noqa: Y015
+
+@_typing.final
+class RunLink(_message.Message):
+    """The newest link of a chain. The last three fields are as the run had them when this link was stored."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    CREATED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    RETRIES_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """of the links before it"""
+    created_unix_ms: _builtins.int
+    retries: _builtins.int
+    outputs: _builtins.int
+    output_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        created_unix_ms: _builtins.int = ...,
+        retries: _builtins.int = ...,
+        outputs: _builtins.int = ...,
+        output_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "number", b"number", "output_bytes", b"output_bytes", "outputs", b"outputs", "retries", b"retries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunLink: _TypeAlias = RunLink  # noqa: Y015
 
 @_typing.final
 class OutputEvent(_message.Message):
@@ -2075,7 +2115,7 @@ class FindOpenRunsResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def retries(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """of the open runs, by their numbers"""
+        """of the open runs, by their numbers; each continuation counts as one too"""
 
     def __init__(
         self,
@@ -2230,6 +2270,7 @@ class EndRunRequest(_message.Message):
     UNSEEN_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     HAS_GIVEN_UP_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     epoch: _builtins.int
     status: Global___RunStatus.ValueType
@@ -2239,6 +2280,10 @@ class EndRunRequest(_message.Message):
     actor: _builtins.str
     has_given_up: _builtins.bool
     """it has failed for good, so a start with `continues` begins a new run"""
+    successor: _builtins.str
+    """The run continues as this workflow, with a new token, and `result` has the arguments. `status` is then
+    RUN_STATUS_QUEUED, which a node of 0.4.0 refuses. A run that is to be cancelled ends as cancelled instead.
+    """
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -2257,10 +2302,11 @@ class EndRunRequest(_message.Message):
         unseen: _abc.Iterable[_builtins.str] | None = ...,
         actor: _builtins.str = ...,
         has_given_up: _builtins.bool = ...,
+        successor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "has_given_up", b"has_given_up", "number", b"number", "read_seq", b"read_seq", "result", b"result", "status", b"status", "unseen", b"unseen"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "epoch", b"epoch", "has_given_up", b"has_given_up", "number", b"number", "read_seq", b"read_seq", "result", b"result", "status", b"status", "successor", b"successor", "unseen", b"unseen"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

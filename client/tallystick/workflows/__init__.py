@@ -16,6 +16,7 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     failed_cleanups.py   waits for cancelled tasks, and warns of the errors of their cleanups
     skipped_cleanups.py  warns where a cancel or an error may have skipped a cleanup
     ending.py            lets the attempts in progress finish when the function has ended
+    chains.py            leaves the function for its successor
     last_use.py          finds the moment from which an ended run can be freed
     hold.py              holds a run whose code differs from its history
     saves.py             finds a stored `save` after an upcaster has changed the state

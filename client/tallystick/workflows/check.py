@@ -28,6 +28,7 @@ from tallystick.runs.rest import UNSEEN_S
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.tracebacks import described
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows.chains import continued_by
 from tallystick.workflows.code import suspended
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.decorator import Workflow
@@ -231,7 +232,7 @@ class _DryExecution(Execution):
                     return f"its replay fails with {described(error)}" if error and has_failed else ""
                 if code.done() and ending is None:
                     with outside_runs():
-                        ending = asyncio.create_task(journal.reach(scope, error=error))
+                        ending = asyncio.create_task(journal.reach(scope, error=None if continued_by(error) else error))
                 if asked != len(scope.asked):
                     asked, since_s = len(scope.asked), now_s()
                 elif now_s() - since_s >= self._limit_s + UNSEEN_S * 1.1 * bool(journal.cursor(scope).waiter_count):

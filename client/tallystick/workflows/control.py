@@ -128,7 +128,7 @@ class WorkflowControl:
         if self._call_count > RUN_CALLS:
             raise QuotaExceeded(
                 f"run {self._stored.id!r} has made {RUN_CALLS} calls, the maximum. "
-                "A longer loop starts its successor and returns",
+                "A longer loop calls agent.continue_as from time to time",
                 reason=Reason.RUN_QUOTA,
                 metadata={"limit": str(RUN_CALLS)},
             )
@@ -201,7 +201,7 @@ class WorkflowControl:
             self.late_spending.admit(scope, call.label)
         if (cancellation.is_delivered or (call.contestants and call.has_lost)) and is_of_program(scope, call.label):
             clear_cancels()  # A library in this step, such as Pydantic AI, would raise the cancel again.
-        if self._stored.outputs:
+        if self._stored.outputs > self._stored.link.outputs:
             await output.withdraw_interrupted(call)
         output.begin_attempt(scope, int(call.found is not None))
         is_cleanup = cancellation.is_delivered or (scope.run.replay.has_races and is_in_loser(scope))

@@ -293,7 +293,7 @@ def workflow(
         budget: Amounts for up to 32 figures of `tallystick.usage`, such as `{"dollars": 5}`. Once a run and its
             descendants have used one of them up, they are all cancelled. Steps that are in progress can use more.
             An open run that began without a budget gets this one when a worker that could execute it takes the run or
-            one of its descendants. A run that starts its successor shares its budget with the whole chain.
+            one of its descendants. The successors of `Agent.continue_as` share the run's budget.
 
     Raises:
         Invalid: The function is a method, a generator or a nested function that has captured values, or it has a
@@ -322,6 +322,16 @@ def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
         elif issubclass(type(item), ModuleType) and id(item) not in seen:
             seen.add(id(item))
             left += names_in(cast("ModuleType", item))
+
+
+def with_neighbours(workflow: Workflow[Any]) -> dict[str, Workflow[Any]]:
+    """Return it and the workflows that its module and theirs have, by name. Of two with one name, the nearer counts."""
+    found, seen, left = {workflow.name: workflow}, set(), [workflow]
+    for each in left:
+        if id(names := inspect.unwrap(each.function).__globals__) not in seen:
+            seen.add(id(names))
+            left.extend(found.setdefault(other.name, other) for other in workflows_in(*names.values()))
+    return found
 
 
 def arrives_unchanged(workflow: Workflow[Any], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:

@@ -23,6 +23,7 @@ from weakref import proxy
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._model.run_errors import without_call
+from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
 from tallystick._util.lazy import lazy
@@ -55,6 +56,7 @@ from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.cancellation import Cancellation, is_cancel
+from tallystick.workflows.chains import Continued, continued_by, refuse_caught
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.cut_waits import CutWaits
@@ -85,6 +87,9 @@ WAITING_S: Final = 2.0
 
 _UNWIND_S: Final = 5.0
 """How long the code may take to end after `Suspended`, before its task is cancelled."""
+
+_CONTINUED: Final = workflow_pb2.RUN_STATUS_QUEUED
+"""The status with which an execution ends if the run has a successor. The result is that one's arguments."""
 
 logger = logging.getLogger(__name__)
 
@@ -127,6 +132,10 @@ class Execution:
 
     version = ""
     """The label of its worker."""
+    successor: Continued | None = None
+    """Is set once the code has called `Agent.continue_as`."""
+    continued_as: Workflow[Any] | str = ""
+    """The workflow of that successor, or its name, once the nodes may have it."""
     replay_class = Replay
     control_class: type[WorkflowControl] = WorkflowControl
 
@@ -144,6 +153,9 @@ class Execution:
         self.store: Final = writer.store
         self.id: Final = stored.id
         self.number: Final = stored.number
+        self.tenure: Final = stored.retries + stored.link.number
+        """Grows with each retry and each successor. The run holds a claimed task only as long as this stays."""
+        stored.retries -= stored.link.retries  # The code's history begins with its link of the chain.
         self.retries: Final = stored.retries
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
@@ -385,6 +397,13 @@ class Execution:
 
         return await self._replay.call(Call(caller, NAMED_STEP, digest_of([NAMED_STEP, name]), name, once_per=()), make)
 
+    def continue_as(self, successor: Continued) -> NoReturn:
+        """Unwind the code. The successor is stored once the function has ended. See `Agent.continue_as`."""
+        if cast("Scope", CURRENT.get()).inside:
+            raise Invalid("call agent.continue_as in the workflow itself, since a step or a tool can't end its run")
+        self.successor = successor
+        raise successor
+
     def check_other_agent(self, agent: str) -> None:
         """Refuse a wait for a run that is queued behind this one."""
         if agent == self.agent[1]:
@@ -477,6 +496,9 @@ class Execution:
                 self.cancellation.warn_if_outrun()
             if self.run.asking.has_asked:
                 await self.run.asking.warn_of_late_answers()
+            if self.successor:
+                self.restore.key_is_taken("")  # Its successor, like a child, doesn't know of the restore.
+                return _CONTINUED, self.successor.arguments
             if test := UNDER_TEST.get():
                 test.results[self.agent[1], self.id] = result
             return workflow_pb2.RUN_STATUS_DONE, self._workflow.types.result_json(result)
@@ -527,11 +549,20 @@ class Execution:
             raise Suspended
         await self.suspension.check_not_held(scope)
         error = None if code.cancelled() else code.exception()
+        successor = continued_by(error) if self.successor else None
+        error = None if successor else error
         await self._replay.journal.reach(scope, error=error)
         if "hold" in vars(self):
             await self.hold.end_earlier()
         self.control.ending.begin(has_returned=not (error or code.cancelled()))
+        if successor:
+            if refuse_write := REFUSE_WRITE.get():  # A trial ends here.
+                refuse_write()
+            self.successor = successor
+            return None
         if error is None:
+            if self.successor and not code.cancelled():
+                refuse_caught(self.successor)
             return code.result()
         with self.control.in_users_code(), Unfreezing():
             return code.result()
@@ -573,7 +604,9 @@ class Execution:
             await self._store_end(status, result)
         except Refused as error:  # The result is too large, or names a payload that doesn't exist.
             self.suspension.raise_if_lost(error)
-            await self._store_end(workflow_pb2.RUN_STATUS_FAILED, {"error": stored_error(error)})
+            is_old_node = status == _CONTINUED and error.metadata.get("field") == "status"
+            why = Invalid("agent.continue_as needs nodes of 0.5.0. Upgrade them, and retry") if is_old_node else error
+            await self._store_end(workflow_pb2.RUN_STATUS_FAILED, {"error": stored_error(why)})
 
     async def _settle(self) -> None:
         """Let the output and the ends of cancelled steps be stored, which needs the lease."""
@@ -594,6 +627,8 @@ class Execution:
             has_given_up=self._has_given_up,
             actor=self.store.actor,
         )
+        if self.successor and status == _CONTINUED:
+            request.successor, self.continued_as = self.successor.name, self.successor.workflow
         async with self.gate.write():  # A pause writes under the run's lease, which this ends.
             self._lease.on_lost = None
             ended = await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
@@ -604,7 +639,7 @@ class Execution:
             with suppress(TallystickError, TimeoutError):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
                     for claim in self.claims:
-                        await claim.run_has_ended(is_cut=status != workflow_pb2.RUN_STATUS_DONE)
+                        await claim.run_has_ended(is_cut=status not in (workflow_pb2.RUN_STATUS_DONE, _CONTINUED))
 
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))
@@ -638,13 +673,13 @@ class Execution:
         except NotFound:
             return True
         has_ended = run.status in (workflow_pb2.RUN_STATUS_DONE, workflow_pb2.RUN_STATUS_CANCELLED)
-        return has_ended or run.number != self.number
+        return has_ended or (run.number, run.link.number) != (self.number, self._stored.link.number)
 
     def _break_cycles(self) -> None:
         """Let an execution whose run has ended be freed without the garbage collector. See `last_use.py`."""
         if self.is_end_stored:
             run = self.run
-            run.execution = run.survey = run.main_task = run.replay.control = self._scope.task = None
+            run.execution = run.survey = run.main_task = run.replay.control = self._scope.task = self.successor = None
             run.cancels.on_passed = self.output.on_over_budget = lambda: None
             self._people.storing = nullcontext
             del self.suspension.store

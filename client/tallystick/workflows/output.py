@@ -185,6 +185,7 @@ class Output:
         they exceed what was stored before. That may let new ones pass, but never more than the node accepts.
         """
         size_bytes, stored_bytes = len(event.value) + EVENT_OVERHEAD_BYTES, self._run.output_bytes
+        stored_bytes -= self._run.link.output_bytes  # Each link of a chain has the whole limit.
         inside_bytes = self._inside_bytes + (size_bytes if event.attempt else 0)
         outside_bytes = self._outside_bytes + (0 if event.attempt else size_bytes)
         may_be_stored = not event.attempt and outside_bytes <= stored_bytes

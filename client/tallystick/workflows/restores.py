@@ -27,7 +27,7 @@ class Restore:
 
     def __init__(self, stored: workflow_pb2.RunInfo, replay: Replay, restored_unix_ms: int) -> None:
         self._stored, self._replay, self._restored_unix_ms = stored, replay, restored_unix_ms
-        self.concerns_run: Final = stored.created_unix_ms < restored_unix_ms
+        self.concerns_run: Final = (stored.link.created_unix_ms or stored.created_unix_ms) < restored_unix_ms
 
     def call_is_made(self, call: Call) -> None:
         """Check a call that has no outcome. Its warning is stored before it begins."""

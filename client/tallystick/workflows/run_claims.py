@@ -27,6 +27,7 @@ from tallystick.runs.notes import CLAIM, Note
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retries.lost_tasks import CLAIM_LABEL
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
+from tallystick.workflows.chains import continued_by
 from tallystick.workflows.claim_table import (
     NEVER,
     ClaimChange,
@@ -97,7 +98,7 @@ async def claim(execution: Execution, context: str, board: str, task: str) -> Ru
         raise Invalid("call agent.claim in the workflow itself. For a claim that ends with a step, use board.claim")
     if contestants_in(scope):
         raise Invalid("call agent.claim before or after agent.first, since a loser of the race could keep the task")
-    run = ClaimingRun(execution.agent[1], execution.id, execution.number, execution.retries)
+    run = ClaimingRun(execution.agent[1], execution.id, execution.number, execution.tenure)
     wanted = ClaimInfo(task, store.actor, "", 0, _DISTANT_UNIX_MS, run)
 
     async def take(call: Call) -> JSON:
@@ -176,10 +177,10 @@ class _Held:
                 if not self._note("released"):
                     self._add_note("released")
                     await self._notes.write()
-                await self._change("release", partial(self._ended, is_cut=error is not None))
+                await self._change("release", partial(self._ended, is_cut=is_cut))
 
         if not self._execution.suspension.over.done():  # A suspension leaves the block too.
-            self._released_for = error
+            self._released_for, is_cut = error, error is not None and not continued_by(error)
             await self._record("claim.release", [self.info.holder, self._last_retry], effect)
 
     def forgotten_after(self, errors: list[BaseException]) -> list[Note]:
@@ -227,8 +228,10 @@ class _Held:
 
 async def _change(execution: Execution, log: str, task: str, word: str, change: ClaimChange) -> None:
     def fenced(epoch: int, held: ClaimInfo | None) -> Operation | None:
-        if held and held.run and held.run.number == execution.number and held.run.retries > execution.retries:
-            raise StaleOwner(f"run {execution.id!r} was retried, so another execution holds the task {task!r}")
+        if held and held.run and held.run.number == execution.number and held.run.retries > execution.tenure:
+            raise StaleOwner(
+                f"run {execution.id!r} was retried or continued, so another execution holds the task {task!r}"
+            )
         return change(epoch, held)
 
     calls = execution.store.calls

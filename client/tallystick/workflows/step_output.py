@@ -40,6 +40,9 @@ class StepOutput:
         self.attempts: dict[str, int] = {}
         self._stored, self._store, self._log, self._output = stored, store, log, output
         self._prefix = f"{steps_name(stored.token)}:"
+        self._link = f"{stored.link.number}/" if stored.link.number else ""
+        """Begins each label, since the links of a chain share their output, and may make equal calls."""
+        self._has_earlier = stored.outputs > stored.link.outputs
         self._completed: set[str] = set()
         self._steps_with_text: set[str] = set()
         self._earlier_steps_with_text: set[str] | None = None
@@ -104,7 +107,7 @@ class StepOutput:
         check_value(text)
         if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
             digest = digest_of([kind, text.decode()])
-            step = f"{digest}:{scope.counts.next(digest)}"
+            step = f"{self._link}{digest}:{scope.counts.next(digest)}"
         elif scope.attempt == self.attempts[scope.inside]:
             step = self._label(scope.inside)
         else:
@@ -144,7 +147,7 @@ class StepOutput:
     async def withdraw_interrupted(self, call: Call) -> None:
         """Before a step's first new call, withdraw the text of its unfinished calls. Changed code may skip those."""
         scope = call.caller.scope
-        if not self._stored.outputs or call.name in self.attempts or call.label in self._new_labels:
+        if not self._has_earlier or call.name in self.attempts or call.label in self._new_labels:
             return
         self._new_labels.add(call.label)
         for each in scope.run.replay.stored.unasked(scope, call.label):
@@ -221,8 +224,8 @@ class StepOutput:
     async def earlier_steps_with_text(self) -> set[str]:
         """Return the names of the calls with text, if earlier executions have left output. It is read only once."""
         if self._earlier_steps_with_text is None:
-            events = await self._store.emitted(self._stored.agent, self._stored.id) if self._stored.outputs else []
-            self._earlier_steps_with_text = {self._prefix + each.step for each in events}
+            events = await self._store.emitted(self._stored.agent, self._stored.id) if self._has_earlier else []
+            self._earlier_steps_with_text = {self._prefix + each.step.removeprefix(self._link) for each in events}
         return self._earlier_steps_with_text
 
     async def _withdraw_skipped(self, scope: Scope) -> None:
@@ -243,5 +246,5 @@ class StepOutput:
 
     def _label(self, name: str) -> str:
         """Return the name of a step as its events have it. The nodes take only short and printable ones."""
-        label = name.removeprefix(self._prefix)
+        label = self._link + name.removeprefix(self._prefix)
         return label if len(label.encode()) <= _LABEL_BYTES and label.isprintable() else digest_of(label)

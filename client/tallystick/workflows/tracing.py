@@ -62,7 +62,7 @@ class TracedExecution(Execution):
         parent = PROPAGATOR.extract({key: each for key, each in carrier.items() if isinstance(each, str)}, Context())
         origin, links = trace.get_current_span(parent).get_span_context(), []
         began_unix_ms = began if isinstance(began := carrier.get(BEGAN), int) else stored.created_unix_ms
-        is_successor = stored.parent.agent == stored.agent
+        is_successor = stored.link.number or stored.parent.agent == stored.agent
         if is_successor or stored.schedule or now_unix_ms - began_unix_ms > TRACE_S * 1000:
             parent, links, began_unix_ms = Context(), [trace.Link(origin)] if origin.is_valid else [], now_unix_ms
         TRACE_BEGAN_UNIX_MS.set(began_unix_ms)

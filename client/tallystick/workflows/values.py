@@ -98,6 +98,8 @@ class RunInfo:
         awaited: the runs that a waiting run waits for.
         worker: the worker that executes it, or did so last.
         recoveries: how often it has lost a worker.
+        continuations: how often it has called `Agent.continue_as`. `workflow`, `started`, `steps_prefix`, `arguments`,
+            `versions` and `warnings` are those of the newest link.
         versions: the labels of the workers that have executed it, in order. `Client.runs` leaves them out.
         usage: the sums of `tallystick.usage`, with those of its children.
         steps_prefix: the prefix of its steps, for `Steps.list`.
@@ -143,6 +145,7 @@ class RunInfo:
     versions: tuple[str, ...] = ()
     origin: RunName | None = None
     origin_call: str = ""
+    continuations: int = 0
 
     @property
     def is_held(self) -> bool:
@@ -305,6 +308,7 @@ def run_info(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) ->
         worker=run.holder,
         recoveries=run.recoveries,
         retries=run.retries,
+        continuations=run.link.number,
         usage=cast("dict[str, float]", decode(run.usage)),
         steps_prefix=f"{steps_name(run.token)}:",
     )

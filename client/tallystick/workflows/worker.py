@@ -28,7 +28,7 @@ from tallystick.runs.run import recorded
 from tallystick.runs.scope import CURRENT, INLINE_CALL, Scope, outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
-from tallystick.workflows.decorator import Workflow
+from tallystick.workflows.decorator import Workflow, with_neighbours
 from tallystick.workflows.equal_runs import CallerOfRun
 from tallystick.workflows.execution import UNDER_TEST, Blocking, Execution, check_no_budget, current_execution
 from tallystick.workflows.handle import RunHandle, typed_result
@@ -129,7 +129,7 @@ class Worker:
         self._has_announced = self._should_announce = False
         self._last_run = ""
         self._outdated_until_s = -math.inf
-        self._news = asyncio.Event()
+        self._news, self._tasks = asyncio.Event(), LongLivedTasks()
         self._is_stopping = False
         self._error: TallystickError | None = None
         self._serving: asyncio.Task[None] | None = None
@@ -191,6 +191,7 @@ class Worker:
         """Work until one run has ended, and return its result. An interruption doesn't wait for the step."""
         self._last_run, self._work.run = handle.id, number
         self._work.holder += handle.caller.mark
+        handle.on_workflow = self._add_workflow
         async with self:
             ends = handle.json_result(), self.wait(), handle.caller.watch_lease()
             tasks = [asyncio.create_task(each) for each in ends]
@@ -205,6 +206,22 @@ class Worker:
                     task.add_done_callback(lambda task: task.cancelled() or task.exception())
             return min(done, key=tasks.index).result()
 
+    def _add_workflow(self, named: Workflow[Any] | str) -> None:
+        """Let `Agent.run` execute a successor. One that this process doesn't have is left to the workers."""
+        name = named if isinstance(named, str) else named.name
+        if name in self._workflows or len(self._workflows) >= _NAMES:
+            return
+        known = (other for each in self._workflows.values() for other in with_neighbours(each).values())
+        found = next((each for each in known if each.name == name), None) if isinstance(named, str) else named
+        if found is not None and found.is_async == (self._blocking is None):
+            self._workflows[name] = found
+            self._work.workflows.append(name)
+            self._budgets = [each.budget_text for each in self._workflows.values()]
+            self._start_watching()
+
+    def _start_watching(self) -> None:
+        self._tasks.start("watch for runs", lambda: self._stop_on_error(self._watch()), restarts=True)
+
     async def _serve(self) -> None:
         if self._calls.is_tracing:
             from tallystick.workflows.tracing import trace_worker
@@ -214,8 +231,8 @@ class Worker:
         if holders is not None:
             holders.add(self.holder)
         try:
-            async with LongLivedTasks() as tasks:
-                tasks.start("watch for runs", lambda: self._stop_on_error(self._watch()), restarts=True)
+            async with self._tasks as tasks:
+                self._start_watching()
                 tasks.start("renew the leases of runs", self._lease.run, restarts=True)
                 tasks.start("write the output of runs", writer.run, restarts=True)
                 tasks.start("release the runs of dead workers", self._release_dead, restarts=True)
@@ -399,7 +416,9 @@ class Worker:
             self._outdated_until_s = self._calls.runtime.clock() + _OUTDATED_S
         if test := UNDER_TEST.get():
             test.on_executed()
-        if execution.id == self._last_run and execution.is_end_stored:
+        if execution.id == self._last_run and execution.continued_as:
+            self._add_workflow(execution.continued_as)
+        elif execution.id == self._last_run and execution.is_end_stored:
             self._concurrency = 0
         if not self._executions:  # A run that has to be executed alone may have waited for this.
             self._has_work |= self._is_work_announced
@@ -449,6 +468,7 @@ class _RunHere(RunHandle[JSON]):
         super().__init__(store, log.agent.name, run_id)
         self._steps, self._polled = log.agent.steps, ""
         self.caller: Final = caller
+        self.on_workflow: Callable[[str], None] = lambda _name: None
 
     async def json_result(self) -> JSON:
         """Return the result as it is stored, which is how a calling run has to record it."""
@@ -461,6 +481,7 @@ class _RunHere(RunHandle[JSON]):
                 await self.caller.check((response := await anext(responses)).run)
                 if response.is_last or await self._ends_wait(response.run):
                     return response.run
+                self.on_workflow(response.run.workflow)
 
     async def _ends_wait(self, run: workflow_pb2.RunInfo) -> bool:
         if run.status != workflow_pb2.RUN_STATUS_WAITING:

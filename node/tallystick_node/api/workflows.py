@@ -15,7 +15,7 @@ from tallystick._model.owned_names import pause_request
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._model.tags import check_tags
 from tallystick._rpc.call_limits import CUT_OFF_S, RUNS_READ
-from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
+from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick.v1 import common_pb2, workflow_pb2_grpc
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.api import calls, messages, value_waits
@@ -25,7 +25,7 @@ from tallystick_node.api.headers import Headers
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import MAIN, Target
-from tallystick_node.core.workflows import budgets, inbox, lineage, output, records, runs, schedules
+from tallystick_node.core.workflows import budgets, chains, inbox, lineage, output, records, runs, schedules
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
@@ -541,9 +541,10 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         await self._log.catch_up(calls.timeout_s(context))
         found = self._read(lambda: [self._rows.run_numbered(min(each, MAX_INTEGER)) for each in request.numbers])
         unended = [run for run in found if run and run.namespace == request.namespace and not run.status.has_ended]
-        return pb.FindOpenRunsResponse(
-            header=self._headers.make(), retries={run.number: run.retries for run in unended}
+        tenures = self._read(
+            lambda: {run.number: run.retries + records.link_of(self._rows, run).number for run in unended}
         )
+        return pb.FindOpenRunsResponse(header=self._headers.make(), retries=tenures)
 
     async def _until(self, target: Target, condition: Callable[[], bool], context: Context) -> AsyncIterator[bool]:
         """Yield False whenever the client needs a sign of life, and finally True."""
@@ -608,18 +609,14 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         return await self._commit(self._end(request, context), context)
 
     def _end(self, request: pb.EndRunRequest, context: Context) -> _RunWrite:
-        command = runs.EndRun(
-            self._log.unix_ms(),
-            _target(request.agent),
-            request.number,
-            request.epoch,
-            _member(RunStatus, request.status),
-            request.result,
-            request.read_seq,
-            tuple(request.unseen),
-            calls.actor(context, request.actor),
-            has_given_up=request.has_given_up,
-        )
+        run = self._log.unix_ms(), _target(request.agent), request.number, request.epoch
+        unseen, actor = tuple(request.unseen), calls.actor(context, request.actor)
+        command: chains.ContinueRun | runs.EndRun
+        if request.successor:
+            command = chains.ContinueRun(*run, request.successor, request.result, unseen, actor)
+        else:
+            status = _member(RunStatus, request.status)
+            command = runs.EndRun(*run, status, request.result, request.read_seq, unseen, actor, request.has_given_up)
         return calls.Write(command, RunsResult, self._respond)
 
     async def _submit(
@@ -692,6 +689,9 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     def _output(self, run: RunRecord, after_seq: int, size_bytes: int) -> list[pb.OutputEvent]:
         if after_seq >= run.outputs:
             return []
+        if after_seq and after_seq < self._read(partial(records.link_of, self._rows, run)).removed_seq:
+            advice = "Read it without `after`, which begins with the oldest event that is left."
+            raise Compacted(f"the older output of run {run.id!r} has been removed", advice=advice)
         found = self._read(lambda: self._rows.output(run.number, after_seq, _OUTPUT_EVENTS, size_bytes))
         return [pb.OutputEvent(seq=seq, **event._asdict()) for seq, event in found]
 
@@ -716,7 +716,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
             infos[-1].is_free_of_pause = not self._read(partial(self._has_pause, run))
             infos[-1].budgeted.extend(self._read(partial(budgets.figures, self._rows, run)))
-            if run.claims > 1:
+            if infos[-1].has_run_before:
                 infos[-1].has_no_lasting_steps = not self._read(partial(self._reads.steps.has_lasting, run.target))
             left_bytes -= infos[-1].ByteSize()
         return infos
@@ -732,6 +732,9 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
     def _add_related(self, info: pb.RunInfo, run: RunRecord, texts: Sequence[Text]) -> None:
         rows = self._rows
         info.usage = lineage.usage_of(rows, run)
+        if (link := records.link_of(rows, run)).number:
+            info.link.MergeFrom(pb.RunLink(**{name: getattr(link, name) for name in _OF_LINK}))
+            info.has_run_before = run.claims > link.claims + 1
         if run.status in (RunStatus.RUNNING, RunStatus.WAITING):
             info.awaited_limit = rows.permits.awaited_limit(run.target)
         info.unreported.extend(budgets.unreported(rows, run))
@@ -782,6 +785,7 @@ _COPIED: Final = [
     name for name in RunRecord._fields if name in pb.RunInfo.DESCRIPTOR.fields_by_name and name != "parent"
 ]
 """The fields that a run's message has as its record does."""
+_OF_LINK: Final = list(pb.RunLink.DESCRIPTOR.fields_by_name)
 
 
 def _target(ref: common_pb2.AgentRef) -> Target:

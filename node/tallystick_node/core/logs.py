@@ -28,7 +28,7 @@ from tallystick_node.core.idempotency import (
 )
 from tallystick_node.core.json_values import digest_json, format_pointer
 from tallystick_node.core.merges import record_merges
-from tallystick_node.core.operations import apply_operation, is_needless
+from tallystick_node.core.operations import apply_operation, as_stored
 from tallystick_node.core.types import Applied, LogRecord, Mutation, OperationKind, RememberedKey
 
 if TYPE_CHECKING:
@@ -315,29 +315,36 @@ def check_results_are_read(tables: Tables, target: Target, agents: Container[str
 def apply_mutations(document: EditableState, mutations: tuple[Mutation, ...]) -> tuple[Mutation, ...]:
     """Apply mutations to a state, which the caller then commits or rolls back. Return them as they are stored.
 
-    A stored mutation has a SET for each ADD that set a value, and nothing for the others. So no reader of a log needs
-    to know ADD, older clients included.
+    A stored mutation has a SET for each ADD that set a value, and a DELETE for each item that a TRIM removed. So no
+    reader of a log needs to know these two, older clients included.
 
     Raises:
         Refused: an operation does not fit, or the state gets too large. The state may be partly changed.
     """
     resolved: dict[int, Mutation] = {}
+    trimmed = 0
     for at, mutation in enumerate(mutations):
         try:
             if not mutation.pieces:
                 for operation in mutation.operations:
                     apply_operation(document, operation)
                 continue
-            kept: dict[int, Operation] = {}
-            for index, operation in enumerate(mutation.operations):
-                if not is_needless(document, operation):
-                    is_add = operation.kind is OperationKind.ADD
-                    kept[index] = operation._replace(kind=OperationKind.SET) if is_add else operation
-                    apply_operation(document, kept[index])
+            before, *pieces, after = mutation.pieces
+            kept: list[Operation] = []
+            serialized, size_bytes = list[bytes](), len(mutation.raw)
+            for operation, piece in zip(mutation.operations, pieces, strict=True):
+                stored, count = as_stored(document, operation)
+                if count and operation.kind is OperationKind.TRIM:
+                    trimmed, size_bytes = trimmed + count, size_bytes + count * len(piece)
+                    _check_trimmed(count, trimmed, size_bytes)
+                for _ in range(count):
+                    apply_operation(document, stored)
+                    kept.append(stored)
+                    serialized.append(piece)
         except Refused as refused:
             refused.metadata.update(mutation=str(at), path=format_pointer(operation.tokens))
             raise
-        resolved[at] = _with_operations(mutation, kept)
+        resolved[at] = mutation._replace(raw=b"".join([before, *serialized, after]), operations=tuple(kept), pieces=())
     if document.size_bytes > limits.STATE_BYTES:
         raise QuotaExceeded(
             f"the state would have {document.size_bytes} bytes",
@@ -346,11 +353,14 @@ def apply_mutations(document: EditableState, mutations: tuple[Mutation, ...]) ->
     return tuple([resolved.get(at, each) for at, each in enumerate(mutations)]) if resolved else mutations
 
 
-def _with_operations(mutation: Mutation, kept: dict[int, Operation]) -> Mutation:
-    """Return a mutation with only these of its operations, which are given by their indexes."""
-    before, *serialized, after = mutation.pieces
-    raw = b"".join([before, *[serialized[index] for index in kept], after])
-    return mutation._replace(raw=raw, operations=tuple(kept.values()), pieces=())
+def _check_trimmed(count: int, trimmed: int, size_bytes: int) -> None:
+    """Refuse a TRIM of `count` items if its write has trimmed too many by now, or its mutation gets too large."""
+    if trimmed > limits.MUTATION_OPERATIONS or size_bytes > limits.MUTATION_BYTES:
+        raise Invalid(
+            f"a trim would remove {count} items, which is more than this write can record. Shorten the list in "
+            "several writes, or set it to the items that you keep",
+            reason=Reason.TOO_LARGE,
+        )
 
 
 def chain_mutations(

@@ -1,7 +1,7 @@
 """Apply operations to a state.
 
 - An operation that does not fit raises `Invalid`, and the caller rolls the state back.
-- ADD is a SET where the path has no value, and else does nothing.
+- ADD is a SET where the path has no value, and else does nothing. TRIM is a DELETE for each surplus item.
 - SET, APPEND, MERGE and INCREMENT create missing parents as objects. DELETE and INSERT need an existing target.
 - A path leads only through objects and lists; null is neither.
 - Values are parsed when they are applied, so that a state shares no objects with a command.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import limits
@@ -26,10 +26,7 @@ from tallystick_node.core.json_values import (
     is_index,
     load_json,
 )
-from tallystick_node.core.types import OperationKind
-
-if TYPE_CHECKING:
-    from tallystick_node.core.types import Operation
+from tallystick_node.core.types import Operation, OperationKind
 
 
 class _Missing:
@@ -58,11 +55,18 @@ def apply_operation(document: EditableState, operation: Operation) -> None:
     _APPLY[operation.kind](document, operation)
 
 
-def is_needless(document: EditableState, operation: Operation) -> bool:
-    """Return whether an operation is an ADD whose path has a value. Raises as `apply_operation`."""
-    if operation.kind is not OperationKind.ADD:
-        return False
-    return not isinstance(_value_at(_locate(document, operation.tokens)), _Missing)
+def as_stored(document: EditableState, operation: Operation) -> tuple[Operation, int]:
+    """Return the operation that a log gets in the place of this one, and how often. Raises as `apply_operation`."""
+    kind, tokens, value = operation
+    if kind not in (OperationKind.ADD, OperationKind.TRIM):
+        return operation, 1
+    current = _value_at(_locate(document, tokens))
+    if kind is OperationKind.ADD:
+        return Operation(OperationKind.SET, tokens, value), int(isinstance(current, _Missing))
+    if not isinstance(current, (list, _Missing)):
+        raise _misfit(tokens, "only a list can be trimmed")
+    surplus = len(current) - cast("int", load_json(value)) if isinstance(current, list) else 0
+    return Operation(OperationKind.DELETE, (*tokens, "0"), b""), max(0, surplus)
 
 
 def _set(document: EditableState, operation: Operation) -> None:
@@ -73,9 +77,10 @@ def _set(document: EditableState, operation: Operation) -> None:
         _put(document, _locate(document, tokens), load_json(operation.value))
 
 
-def _add(document: EditableState, operation: Operation) -> None:
-    if not is_needless(document, operation):
-        _set(document, operation)
+def _apply_as_stored(document: EditableState, operation: Operation) -> None:
+    stored, count = as_stored(document, operation)
+    for _ in range(count):
+        apply_operation(document, stored)
 
 
 def _delete(document: EditableState, operation: Operation) -> None:
@@ -230,5 +235,6 @@ _APPLY: Final[Mapping[OperationKind, Callable[[EditableState, Operation], None]]
     OperationKind.INSERT: _insert,
     OperationKind.INCREMENT: _increment,
     OperationKind.REPLACE: _set,
-    OperationKind.ADD: _add,
+    OperationKind.ADD: _apply_as_stored,
+    OperationKind.TRIM: _apply_as_stored,
 }

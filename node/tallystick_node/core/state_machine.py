@@ -38,6 +38,7 @@ from tallystick_node.core import (
 from tallystick_node.core.hashing import pack_u64
 from tallystick_node.core.types import Applied, Refusal
 from tallystick_node.core.workflows import (
+    chains,
     conditions,
     inbox,
     output,
@@ -172,6 +173,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(returns.ReturnRuns, returns.give_back, Since.PUSHED_WORK),
         _command(runs.SuspendRun, runs.suspend),
         _command(runs.EndRun, runs.end),
+        _command(chains.ContinueRun, chains.continue_run, Since.CHAINS),
         _command(runs.CancelRun, runs.cancel),
         _command(runs.PassOnChanges, runs.pass_on_changes),
         _command(conditions.WakeRuns, conditions.wake_runs),

@@ -42,6 +42,7 @@ class OperationKind(enum.IntEnum):
     INCREMENT = 6
     REPLACE = 7
     ADD = 8
+    TRIM = 9
 
 
 class Operation(NamedTuple):
@@ -63,8 +64,8 @@ class Mutation(NamedTuple):
             one.
         merged: the point of another branch that it brings, or None.
         takes_back: the mutations whose effect it takes back, or None.
-        pieces: if it has an ADD: `raw` cut into the bytes before its operations, each operation with ADD as SET, and
-            the rest. Else empty.
+        pieces: if it has an ADD or a TRIM: `raw` cut into the bytes before its operations, each operation as it is
+            stored (see `operations.as_stored`), and the rest. Else empty.
     """
 
     raw: bytes

@@ -32,10 +32,10 @@ from tallystick_node.core.logs import AgentCommand, Append, Checkpoint, DeleteAg
 from tallystick_node.core.retention import RetentionPolicy, SetRetention
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import COMMANDS, Command, Unchecked
-from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand
+from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand, StoreStep
 from tallystick_node.core.teams import ContextCursor, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
-from tallystick_node.core.types import Idempotency, Target
+from tallystick_node.core.types import Idempotency, Mutation, OperationKind, Target
 from tallystick_node.core.workflows.inbox import TakeMessage
 from tallystick_node.core.workflows.output import AddOutput
 from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
@@ -98,7 +98,20 @@ def required_version(command: Command) -> Since:
     if isinstance(command, Checked):
         command = command.command
     _, since, newer_fields = COMMANDS[type(command)]
+    if any(operation.kind is OperationKind.TRIM for each in _mutations_of(command) for operation in each.operations):
+        since = max(since, Since.TRIMMED_LISTS)
     return max([since, *[version for name, version in newer_fields.items() if getattr(command, name)]])
+
+
+def _mutations_of(command: Unchecked) -> Sequence[Mutation]:
+    """Return the mutations of a command that can have a client's operations."""
+    if isinstance(command, DeleteAgents) and command.transaction:
+        command = command.transaction
+    if isinstance(command, Transact):
+        return [mutation for part in command.parts for mutation in part.mutations]
+    if isinstance(command, EndStep | StoreStep):
+        return [command.mutation]
+    return command.mutations if isinstance(command, Append) else ()
 
 
 @lru_cache(maxsize=1)

@@ -3,7 +3,7 @@
 - `validate_mutation` checks everything that does not depend on a state, once, on the node that proposes the mutation.
 - `decode_mutation` does not check again. What it cannot read was written by a newer version.
 - A mutation is serialized once. These bytes are hashed, stored and returned to clients. Those of a mutation with an ADD
-  are cut and joined, not serialized again, so that nodes with different protobuf libraries get the same hash.
+  or a TRIM are cut and joined, not serialized again, so that nodes with different protobuf libraries get the same hash.
 """
 
 from __future__ import annotations
@@ -19,7 +19,15 @@ from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.causality import ObservedLog
 from tallystick_node.core.checks import check_bytes, check_count, check_name
-from tallystick_node.core.json_values import END, Tokens, check_pointer, is_index, parse_json, parse_pointer
+from tallystick_node.core.json_values import (
+    END,
+    Tokens,
+    check_pointer,
+    format_pointer,
+    is_index,
+    parse_json,
+    parse_pointer,
+)
 from tallystick_node.core.merges import MergedBranch, SeqRange
 from tallystick_node.core.payloads import find_payload_ids, may_name_payloads
 from tallystick_node.core.types import MAIN, RESERVED_KINDS, STATE_KIND, Mutation, Operation, OperationKind
@@ -41,6 +49,7 @@ _DELETE: Final = OperationKind.DELETE
 _APPEND: Final = OperationKind.APPEND
 _INCREMENT: Final = OperationKind.INCREMENT
 _ADD: Final = OperationKind.ADD
+_TRIM: Final = OperationKind.TRIM
 
 _MANY: Final = 4
 """Number of mutations from which it is faster to parse them together."""
@@ -51,7 +60,7 @@ _CHANGE_FIELDS: Final = frozenset({"kind", "operations", "cause", "append_index"
 _PLAIN_FIELDS: Final = _CHANGE_FIELDS | {"payload", "trace_id", "id"}
 """The fields of a mutation that leave all of `Mutation` but `raw` and `operations` at the defaults."""
 
-_PLAIN_KINDS: Final = frozenset(_KINDS) - {int(_ADD)}
+_PLAIN_KINDS: Final = frozenset(_KINDS) - {int(_ADD), int(_TRIM)}
 
 _END: Final = state_pb2.Mutation(operations=[state_pb2.Operation()]).SerializeToString()
 """An operation without a kind, which marks the end of a mutation among joined ones."""
@@ -59,6 +68,8 @@ _END: Final = state_pb2.Mutation(operations=[state_pb2.Operation()]).SerializeTo
 _OPERATION_TAG: Final = 0x12
 _KIND_ADD: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_ADD).SerializeToString()
 _KIND_SET: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_SET).SerializeToString()
+_KIND_DELETE: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_DELETE).SerializeToString()
+_PATH_TAG: Final = 0x12
 
 _PLACES: Final = tuple(
     state_pb2.Mutation(append_index=index).SerializeToString() for index in range(limits.APPEND_MUTATIONS)
@@ -94,7 +105,7 @@ def decode_mutations(raws: Sequence[bytes]) -> tuple[Mutation, ...]:
 
 
 def _decode_plain(raws: Sequence[bytes]) -> list[Mutation] | None:
-    """Decode mutations of which only the operations matter, and none is an ADD. None if there are others."""
+    """Decode mutations of which only the operations matter, and none has pieces. None if there are others."""
     together = _merge(_END.join([*raws, b""]), _PLAIN_FIELDS)
     if together is None:
         return None
@@ -131,7 +142,7 @@ def find_pieces(raw: bytes, operations: Sequence[Operation]) -> tuple[bytes, ...
     which begins with its own kind.
     """
     for operation in operations:  # hot path: `any` is slower
-        if operation.kind is _ADD:
+        if operation.kind is _ADD or operation.kind is _TRIM:
             break
     else:
         return ()
@@ -139,10 +150,21 @@ def find_pieces(raw: bytes, operations: Sequence[Operation]) -> tuple[bytes, ...
     pieces = [raw[:at]]
     for operation in operations:
         start, end = _field_content(raw, at)
-        is_add = operation.kind is _ADD
-        pieces.append(raw[at:start] + _KIND_SET + raw[start + len(_KIND_ADD) : end] if is_add else raw[at:end])
+        if operation.kind is _ADD:
+            pieces.append(raw[at:start] + _KIND_SET + raw[start + len(_KIND_ADD) : end])
+        elif operation.kind is _TRIM:
+            first_item = format_pointer((*operation.tokens, "0")).encode()
+            pieces.append(_field(_OPERATION_TAG, _KIND_DELETE + _field(_PATH_TAG, first_item)))
+        else:
+            pieces.append(raw[at:end])
         at = end
     return (*pieces, raw[at:])
+
+
+def _field(tag: int, content: bytes) -> bytes:
+    """Return a protobuf field with a tag of one byte and less than 16 KiB of content."""
+    high, low = divmod(len(content), 0x80)
+    return bytes([tag, low | 0x80, high] if high else [tag, low]) + content
 
 
 def _field_content(raw: bytes, at: int) -> tuple[int, int]:
@@ -407,6 +429,8 @@ def _check_place(kind: OperationKind, tokens: Tokens) -> None:
         raise _unfit("REPLACE replaces the whole state: the path must be empty", "path")
     if kind is OperationKind.INSERT and tokens[-1] != END and not is_index(tokens[-1]):
         raise _unfit("INSERT: the path must end in an index of a list, or '-'", "path")
+    if kind is _TRIM:
+        check_pointer(format_pointer((*tokens, "0")))  # The log gets this path.
 
 
 def _admit_value(kind: OperationKind, tokens: Tokens, text: bytes) -> None:
@@ -418,6 +442,8 @@ def _admit_value(kind: OperationKind, tokens: Tokens, text: bytes) -> None:
     value = parse_json(text, depth_limit=limits.JSON_DEPTH - nesting)
     if kind is _INCREMENT and (isinstance(value, bool) or not isinstance(value, (int, float))):
         raise _unfit("INCREMENT: the value must be a number", "value")
+    if kind is _TRIM and (type(value) is not int or value < 0):
+        raise _unfit("TRIM: the value must be a whole number from 0 on", "value")
 
 
 def _unfit(why: str, field: str) -> Invalid:

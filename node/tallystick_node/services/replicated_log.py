@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import enum
 from collections import Counter
-from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence, Sized
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence, Sized
 from typing import Final, cast
 
 from msgspec import Struct
@@ -188,8 +188,7 @@ class ReplicatedLog:
         Raises:
             Unavailable, Undecided: as `submit`.
         """
-        if commands and self.version < NEWEST_VERSION:
-            await self.wait_version(max(required_version(command) for command, _ in commands), "this call", timeout_s)
+        await self.wait_readable((command for command, _ in commands), timeout_s)
         encoded = [_encode_or_refuse(command, key) for command, key in commands]
         outcomes: list[Outcome] = []
         with undecided_once_any(outcomes, len(commands)):
@@ -292,6 +291,11 @@ class ReplicatedLog:
             _recheck()
         else:
             await self.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
+
+    async def wait_readable(self, commands: Iterable[Command], timeout_s: float) -> None:
+        """Return if every member reads these commands. Raises as `wait_version`."""
+        if self.version < NEWEST_VERSION and (needed := max(map(required_version, commands), default=None)):
+            await self.wait_version(needed, "this call", timeout_s)
 
     async def wait_version(self, needed: Since, what: str, timeout_s: float) -> None:
         """Return if every member reads the commands of a version. This node may not have applied that news yet.

@@ -100,6 +100,7 @@ class SchemaChecks:
         """
         done = list(earlier)
         with undecided_once_any(done, len(appends)):
+            await self._log.wait_readable((each.command for each in appends), remaining_s(deadline, _TOO_BUSY))
             for (_, target), run in groupby(appends[len(earlier) :], self._runs_together):
                 async with self._locked([target] if target is not None else [], deadline):
                     await self._append_run(list(run), done, deadline)

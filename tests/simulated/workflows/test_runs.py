@@ -451,7 +451,7 @@ async def misusing(agent, how):
 async def test_what_a_later_execution_could_not_repeat_is_refused(cluster, client, monkeypatch):
     monkeypatch.setattr(control, "RUN_CALLS", 5)
     agent = client.agent("a")
-    for how, message in {"expected_seq": "lease", "fork": "inside a step", "result": "JSON", "": "successor"}.items():
+    for how, message in {"expected_seq": "lease", "fork": "inside a step", "result": "JSON", "": "continue_as"}.items():
         with pytest.raises(tallystick.Refused, match=message):
             await agent.run(misusing, how)
     with pytest.raises(Invalid, match="belongs in a workflow"):

@@ -14,7 +14,8 @@ GUIDE = Path(__file__).parents[3] / "docs/guides/agents.md"
 LOCAL_CLASSES = "CounterView Iterator ListView MapView Presence RegisterView Secrets SetView TextAnchor TextView"
 NO_WRITES = {
     "Access": "get whoami",
-    "Agent": "check_versions drift executor get_run limit on_branch outbox patched results stream upcast use_run",
+    "Agent": "check_versions continue_as drift executor get_run limit on_branch outbox patched results stream upcast "
+    "use_run",
     "AppendStream": "close flush",  # they report the errors of appends, which have keys
     "BoardView": "add check claims get items keys remove set tasks values",
     "Claim": "end",

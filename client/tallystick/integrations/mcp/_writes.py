@@ -51,10 +51,10 @@ class Write(OfAgent):
 
 
 class Change(Arguments):
-    op: Literal["set", "add", "delete", "merge", "append", "insert", "increment", "replace"] = Field(
+    op: Literal["set", "add", "delete", "merge", "append", "insert", "increment", "replace", "trim"] = Field(
         description="set: creates missing parents. add: set, unless the path has a value. merge: a JSON Merge Patch. "
         "append: to a list. insert: before the list index that ends the path. increment: by a number. "
-        'replace: the whole state, with the path "".'
+        'replace: the whole state, with the path "". trim: keep only this many of the last items of a list.'
     )
     path: Pointer
     value: Value = Field(default=None, description="For all but delete.")

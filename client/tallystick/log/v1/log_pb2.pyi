@@ -199,6 +199,7 @@ class Command(_message.Message):
     RETURN_RUNS_FIELD_NUMBER: _builtins.int
     SUSPEND_RUN_FIELD_NUMBER: _builtins.int
     END_RUN_FIELD_NUMBER: _builtins.int
+    CONTINUE_RUN_FIELD_NUMBER: _builtins.int
     CANCEL_RUN_FIELD_NUMBER: _builtins.int
     RETRY_RUN_FIELD_NUMBER: _builtins.int
     RESUME_RUNS_FIELD_NUMBER: _builtins.int
@@ -310,6 +311,8 @@ class Command(_message.Message):
     @_builtins.property
     def end_run(self) -> Global___EndRun: ...
     @_builtins.property
+    def continue_run(self) -> Global___ContinueRun: ...
+    @_builtins.property
     def cancel_run(self) -> Global___CancelRun: ...
     @_builtins.property
     def retry_run(self) -> Global___RetryRun: ...
@@ -388,6 +391,7 @@ class Command(_message.Message):
         return_runs: Global___ReturnRuns | None = ...,
         suspend_run: Global___SuspendRun | None = ...,
         end_run: Global___EndRun | None = ...,
+        continue_run: Global___ContinueRun | None = ...,
         cancel_run: Global___CancelRun | None = ...,
         retry_run: Global___RetryRun | None = ...,
         resume_runs: Global___ResumeRuns | None = ...,
@@ -406,13 +410,13 @@ class Command(_message.Message):
         serve_waiters: Global___ServeWaiters | None = ...,
         access: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "continue_run", b"continue_run", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "continue_run", b"continue_run", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__access: _TypeAlias = _typing.Literal["access"]  # noqa: Y015
     _WhichOneofArgType__access: _TypeAlias = _typing.Literal["_access", b"_access"]  # noqa: Y015
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "store_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "renew_runs", "return_runs", "suspend_run", "end_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "wake_runs", "pass_on_changes", "ask_permit", "release_permit", "set_awaited_runs", "serve_waiters"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "store_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "renew_runs", "return_runs", "suspend_run", "end_run", "continue_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "wake_runs", "pass_on_changes", "ask_permit", "release_permit", "set_awaited_runs", "serve_waiters"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__access) -> _WhichOneofReturnType__access | None: ...
@@ -2490,6 +2494,47 @@ class EndRun(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EndRun: _TypeAlias = EndRun  # noqa: Y015
+
+@_typing.final
+class ContinueRun(_message.Message):
+    """Since version 9."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    WORKFLOW_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    UNSEEN_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    epoch: _builtins.int
+    workflow: _builtins.str
+    arguments: _builtins.bytes
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def unseen(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        number: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        workflow: _builtins.str = ...,
+        arguments: _builtins.bytes = ...,
+        unseen: _abc.Iterable[_builtins.str] | None = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "epoch", b"epoch", "number", b"number", "target", b"target", "unseen", b"unseen", "workflow", b"workflow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ContinueRun: _TypeAlias = ContinueRun  # noqa: Y015
 
 @_typing.final
 class CancelRun(_message.Message):

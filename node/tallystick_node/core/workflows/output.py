@@ -22,6 +22,7 @@ from tallystick_node.core.workflows.records import (
     check_label,
     check_numbers,
     check_value,
+    link_of,
 )
 from tallystick_node.core.workflows.references import keep_payloads_of_output
 from tallystick_node.core.workflows.runs import RunsResult, running_run
@@ -83,6 +84,7 @@ def add(tables: Tables, command: AddOutput) -> Applied:
     if command.batch <= run.batch:
         return Applied(RunsResult(replayed=True))
     seq, size_bytes, used = run.outputs, run.output_bytes, list[bytes]()
+    most_bytes = 2 * limits.RUN_OUTPUT_BYTES + link_of(rows, run).output_bytes
     for event in command.events:
         if event.kind is OutputKind.RESET:
             if not rows.has_output(run.number, event.step, OutputKind.VALUE):
@@ -93,7 +95,7 @@ def add(tables: Tables, command: AddOutput) -> Applied:
         if event.kind is OutputKind.USAGE:
             used.append(event.value)
         # The client refuses output beyond the limit, where the code can see that. This only protects the node.
-        if size_bytes <= 2 * limits.RUN_OUTPUT_BYTES:
+        if size_bytes <= most_bytes:
             seq, size_bytes = seq + 1, size_bytes + len(event.value) + limits.OUTPUT_EVENT_OVERHEAD_BYTES
             rows.add_output(run.number, seq, event)
             keep_payloads_of_output(tables, run, command.time_unix_ms, event.value)

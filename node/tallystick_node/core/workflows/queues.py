@@ -85,15 +85,20 @@ def end_run(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, no
     save_text(tables, run, Text.RESULT, result, now)
     rows.note_end(run, status)
     rows.remove_kinds(run.number, Mark.RESERVED, Mark.COLLECTS, WaitKind.VALUE)
-    for permit in rows.permits.of_agent(run.target) if run.has_turn and rows.permits.count else ():
-        if permit.run == run.number:
-            rows.permits.remove(permit)
+    if run.has_turn and rows.permits.count:
+        free_permits(tables, run)
     events = release(tables, run, now, actor)
     if status is not RunStatus.FAILED:  # A retry still needs the answers and the messages.
         discard_messages(tables, run, now)
         events += withdraw_questions(tables, run, now, waits)
     wake_waiters(tables, run.namespace, run.number, now)
     return events
+
+
+def free_permits(tables: Tables, run: RunRecord) -> None:
+    for permit in tables.workflows.permits.of_agent(run.target):
+        if permit.run == run.number:
+            tables.workflows.permits.remove(permit)
 
 
 def release(tables: Tables, run: RunRecord, now: int, actor: str) -> list[Event]:

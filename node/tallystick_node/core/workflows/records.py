@@ -63,7 +63,7 @@ class RunRecord(NamedTuple):
         has_timer: it was started for a later time, or it waits. Other runs are due whatever the clocks say.
         timeout_ms, deadline_unix_ms: its time limit, and the end of that, counted from its first claim; 0 if none.
         holder, claim, epoch: the worker that claimed it last, the key of that request, and the epoch of its lease.
-        claims: how often it was claimed.
+        claims: how often it was claimed, or has continued as a successor.
         recoveries: how often its lease has ended while it was running.
         fruitless: how many of those have come since it last completed a step that is no note.
         first_seq: where the agent's log ended at the first claim, or an older state that the run has read.
@@ -204,6 +204,33 @@ class Mark(enum.IntEnum):
     """The times at which it has last stored chunks."""
     UPLOADED = 31
     """The positions of the payloads that it has last created."""
+    LINK = 60
+    """The fields of its `Link`."""
+
+
+class Link(NamedTuple):
+    """What a run had when it last continued as a successor (`chains.py`). The order is part of the stored format.
+
+    Attributes:
+        last_number: its children up to this number belong to earlier links.
+        number: how many links there were before this one.
+        removed_seq: the output up to this event has been removed.
+        older_seq, older_bytes: the end and the size of the output that is removed next.
+    """
+
+    last_number: int = 0
+    number: int = 0
+    created_unix_ms: int = 0
+    claims: int = 0
+    retries: int = 0
+    outputs: int = 0
+    output_bytes: int = 0
+    removed_seq: int = 0
+    older_seq: int = 0
+    older_bytes: int = 0
+
+
+FIRST_LINK: Final = Link()
 
 
 class OutputKind(enum.IntEnum):
@@ -483,8 +510,8 @@ class WorkflowTables(Protocol):
     ) -> Sequence[RunRecord]:
         """Return runs that ended before a time, the oldest first.
 
-        `keeps_needed` leaves out the output of failed runs, the children of open and failed runs, and the first run
-        of a chain that continues.
+        `keeps_needed` leaves out the output of failed runs, the children of the present link of open and failed runs,
+        and a run without a parent whose descendants continue.
         """
         ...
 
@@ -572,6 +599,8 @@ class WorkflowTables(Protocol):
         """Remove all output of a run, or only the values of one step."""
         ...
 
+    def remove_output_upto(self, number: int, seq: int) -> None: ...
+
     def message(self, target: Target, key: str) -> Message | None: ...
 
     def first_message(self, target: Target) -> Message | None:
@@ -599,6 +628,11 @@ class WorkflowTables(Protocol):
     def save_schedule(self, schedule: Schedule) -> None: ...
 
     def remove_schedule(self, schedule: Schedule) -> None: ...
+
+
+def link_of(rows: WorkflowTables, run: RunRecord) -> Link:
+    """Return the present link of a run. A continuation counts as a claim, so most runs need no look-up."""
+    return Link(*rows.mark(run.number, Mark.LINK)) if run.claims > 1 else FIRST_LINK
 
 
 def check_figures(field: str, text: bytes) -> dict[str, float]:

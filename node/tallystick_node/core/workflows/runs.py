@@ -352,6 +352,10 @@ def fingerprint_of(workflow: str, arguments: bytes) -> bytes:
     return hashlib.sha256(b"%b\n%b" % (workflow.encode(), arguments)).digest()[:16]
 
 
+def token_of(origin: str) -> str:
+    return hashlib.sha256(origin.encode()).hexdigest()[:_TOKEN_CHARS]
+
+
 def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     rows, target, now = tables.workflows, command.target, command.time_unix_ms
     fingerprint = command.fingerprint or fingerprint_of(command.workflow, command.arguments)
@@ -399,7 +403,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
         agent=target.agent,
         id=command.id,
         workflow=command.workflow,
-        token=hashlib.sha256(origin.encode()).hexdigest()[:_TOKEN_CHARS],
+        token=token_of(origin),
         fingerprint=fingerprint,
         actor=command.actor,
         created_unix_ms=now,

@@ -53,6 +53,9 @@ class RunOutput(WorkflowRows):
         query = "SELECT 1 FROM run_output WHERE run = ? AND step = ? AND kind = ? LIMIT 1"
         return bool(self._number(query, number, step, int(kind)))
 
+    def remove_output_upto(self, number: int, seq: int) -> None:
+        self._delete("run_output", "run = ? AND seq <= ?", number, seq)
+
     def remove_output(self, number: int, step: str | None = None) -> None:
         if step is None:
             self._delete("run_output", "run = ?", number)

@@ -12,6 +12,7 @@ from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import (
     Budget,
     Cancel,
+    Mark,
     PendingCancel,
     Reach,
     RunRecord,
@@ -44,8 +45,11 @@ _HAS_DESCENDANTS: Final = f"""EXISTS ({_OPEN_CHILD} = runs.number) OR EXISTS (
         EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
         OR EXISTS ({_OPEN_CHILD} = CAST(name AS INTEGER))))"""
 _HAS_BUDGET: Final = "EXISTS (SELECT 1 FROM budgets WHERE budgets.number = runs.number AND is_tightest)"
+_OF_EARLIER_LINK: Final = f"""SELECT 1 FROM run_waits WHERE run = runs.parent AND kind = {Mark.LINK}
+    AND runs.number <= CAST(name AS INTEGER)"""
 _IS_NEEDED: Final = f"""CASE WHEN parent > 0
     THEN EXISTS (SELECT 1 FROM runs AS above WHERE above.number = runs.parent AND above.status NOT IN (4, 6))
+        AND NOT EXISTS ({_OF_EARLIER_LINK})
     ELSE {_HAS_DESCENDANTS} END"""
 
 

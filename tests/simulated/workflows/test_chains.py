@@ -1,0 +1,386 @@
+"""`Agent.continue_as`: a chain of successors is one run."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from pydantic import BaseModel
+
+import tallystick
+from tallystick import Compacted, Invalid, Reason, RunCancelled, TrialStopped, testing
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows import output
+from tallystick.workflows.store import WorkflowStore
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.core.workflows import chains
+from tallystick_node.versions import Since
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    poll,
+    shown_output,
+    simulated,
+    waiting_run,
+)
+
+keys: list[str] = []
+ONE = tallystick.Limit("one-link", concurrency=1)
+
+
+@tallystick.step(name="link-work")
+async def work(*, effect_key):
+    keys.append(effect_key)
+    await tallystick.emit("step")
+    tallystick.usage(dollars=1)
+
+
+@tallystick.workflow
+async def count(agent, left, pause_s=0):
+    await note(left)
+    await tallystick.emit("link")
+    await work()
+    if pause_s:
+        await agent.sleep(pause_s)
+    if left:
+        await agent.continue_as(count, left - 1, pause_s=pause_s)
+    return "end"
+
+
+@tallystick.workflow
+async def say(agent, what="said", **more):
+    return [await note(what), more]
+
+
+@tallystick.workflow
+async def hand_over(agent, by_name=False):
+    await agent.continue_as("say" if by_name else say, "next", workflow=1, name=2, tags=3, priority=4)
+
+
+HANDED_OVER = ["next", {"workflow": 1, "name": 2, "tags": 3, "priority": 4}]
+
+
+@simulated()
+async def test_one_handle_has_the_result_output_and_usage_of_all_links(cluster, client):
+    keys.clear()
+    agent = client.agent("a")
+    run, behind = await agent.start(count, 2, id="r"), await agent.start(say)
+    async with client.worker(count, say):
+        assert await shown_output(run) == ["link", "step"] * 3
+        assert await run.result() == "end"
+        await behind.result()
+    assert happened == [2, 1, 0, "said"] and len(set(keys)) == 3
+    info = await run.info()
+    assert (info.continuations, info.usage, info.arguments["args"], info.recoveries) == (2, {"dollars": 3}, [0], 0)
+    assert await (await agent.start(count, 2, id="r")).status() == "done"
+    with pytest.raises(Invalid) as refused:
+        await agent.start(count, 0, pause_s=0, id="r")
+    assert refused.value.reason is Reason.KEY_REUSED
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize("way", ["worker", "run", "continued run"])
+def test_another_workflow_gets_all_keywords(way, by_name):
+    @simulated()
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        if way != "run":
+            async with client.worker(hand_over):
+                run = await agent.start(hand_over, by_name)
+                await is_in_link(run, 1)
+        if way == "worker":
+            async with client.worker(say):
+                assert await run.result() == HANDED_OVER
+        else:
+            assert await agent.run(hand_over, by_name) == HANDED_OVER
+        assert happened == ["next"] and len([each async for each in client.runs()]) == 1
+
+    scenario()
+
+
+async def is_in_link(run, number):
+    async def look():
+        return (await run.info()).continuations == number
+
+    await poll(look, within_s=600, what="the run has continued")
+
+
+@tallystick.workflow
+def count_in_thread(agent, left):
+    if left:
+        agent.continue_as(count_in_thread, left - 1)
+    return "end"
+
+
+@pytest.mark.slow
+def test_the_kit_and_the_blocking_client_follow_a_chain():
+    assert testing.run(count_in_thread, 2) == "end"
+    assert asyncio.run(testing.run(hand_over, by_name=True)) == HANDED_OVER
+
+
+@tallystick.workflow
+async def parent_of_chain(agent, *args):
+    child = await agent.client.agent("b").start(count, *args, id="child")
+    return [await child.result(), *await agent.results([child])]
+
+
+@simulated()
+async def test_a_parent_waits_for_the_last_link_and_its_cancel_reaches_the_present_one(cluster, client):
+    async with client.worker(parent_of_chain, count):
+        run = await client.agent("a").start(parent_of_chain, 2, 10)
+        assert await run.result() == ["end", "end"]
+        assert (await run.info()).usage == {"dollars": 3}
+        await client.agent("b").delete()
+        run, child = await waiting_run(client, parent_of_chain, 100, 10), client.agent("b").get_run("child")
+        await is_in_link(child, 2)
+        await run.cancel()
+        await has_status(child, "cancelled")
+
+
+@pytest.mark.parametrize(
+    ("workflow", "options"), [(count, {"timeout": 25}), (count.with_options(budget={"dollars": 3}), {})]
+)
+def test_the_timeout_and_the_budget_cover_all_links(workflow, options):
+    @simulated()
+    async def scenario(cluster, client):
+        async with client.worker(count):
+            with pytest.raises(RunCancelled):
+                await (await client.agent("a").start(workflow, 9, 10, **options)).result()
+        assert happened == [9, 8, 7]
+
+    scenario()
+
+
+@tallystick.workflow
+async def stubborn(agent):
+    with suppress(asyncio.CancelledError):
+        await agent.sleep(1000)
+    await agent.continue_as(say)
+
+
+@simulated()
+async def test_a_cancel_ends_the_chain_if_the_code_continues_and_if_no_worker_has_the_successor(cluster, client):
+    async with client.worker(stubborn, hand_over):
+        await (run := await waiting_run(client, stubborn)).cancel()
+        await has_status(run, "cancelled")
+        await is_in_link(run := await client.agent("a").start(hand_over), 1)
+    await run.cancel()
+    assert await run.status() == "cancelled"
+
+
+@tallystick.step(name="link-failure")
+async def fail_once(left):
+    await tallystick.emit(f"text {left}")
+    happened.append(left)
+    if happened.count(left) == 1:
+        raise ValueError(left)
+
+
+@tallystick.workflow
+async def failing_links(agent, left):
+    await note(f"attempt {tallystick.current_run().attempt}" if left not in happened else "attempt 1")
+    await fail_once(left)
+    if left:
+        await agent.continue_as(failing_links, left - 1)
+
+
+@simulated()
+async def test_a_retry_continues_the_link_that_has_failed(cluster, client):
+    async with client.worker(failing_links):
+        run = await client.agent("a").start(failing_links, 1)
+        for left in (1, 0):
+            with pytest.raises(ValueError, match=str(left)):
+                await run.result()
+            await run.retry()
+        await run.result()
+    assert happened == ["attempt 1", 1, 1, "attempt 1", 0, 0]
+    assert await shown_output(run) == ["text 1", "text 0"] and (await run.info()).retries == 2
+
+
+@tallystick.workflow
+async def listen(agent, heard):
+    if (message := await agent.receive()) == "stop":
+        return heard
+    return await agent.continue_as(listen, [*heard, message])
+
+
+@simulated()
+async def test_each_message_reaches_one_link(cluster, client):
+    run = await (agent := client.agent("a")).start(listen, [])
+    for send, message in [(run.send, 1), (agent.send, 2), (run.send, 3), (run.send, "stop")]:
+        await send(message)
+    async with client.worker(listen):
+        assert await run.result() == [1, 2, 3]
+
+
+@tallystick.workflow
+async def leave_blocks(agent, left):
+    try:
+        async with asyncio.TaskGroup(), agent.limit(ONE):
+            await agent.sleep(10)
+            if left:
+                await agent.continue_as(leave_blocks, left - 1)
+    finally:
+        await agent.sleep(10)
+        await note(left)
+
+
+@simulated()
+async def test_the_blocks_around_the_call_end_first_and_a_check_accepts_that(cluster, client):
+    async with client.worker(leave_blocks):
+        run = await client.agent("a").start(leave_blocks, 2)
+        await has_happened(2)
+        await asyncio.sleep(15)
+        assert [each.problem for each in await client.check_runs(leave_blocks)] == [""]
+        await run.result()
+    assert happened == [2, 1, 0] and not (await run.info()).warnings
+
+
+@tallystick.step(name="link-in-step")
+async def in_step():
+    await tallystick.current_run().agent.continue_as(say)
+
+
+@tallystick.workflow
+async def misuse(agent, how):
+    match how:
+        case "step":
+            await in_step()
+        case "caught":
+            await asyncio.gather(agent.continue_as(say), return_exceptions=True)
+        case "other agent":
+            await agent.client.agent("b").continue_as(say)
+        case "budget":
+            await agent.continue_as(say.with_options(budget={"dollars": 1}))
+        case "name":
+            await agent.continue_as("")
+        case "argument":
+            await agent.continue_as(say, object())
+
+
+@pytest.mark.parametrize("how", ["step", "caught", "other agent", "budget", "name", "argument"])
+def test_a_wrong_call_fails_the_run(how):
+    @simulated()
+    async def scenario(cluster, client):
+        async with client.worker(misuse, say):
+            with pytest.raises(Invalid):
+                await (await client.agent("a").start(misuse, how)).result()
+        assert not happened
+
+    scenario()
+
+
+class Page(BaseModel):
+    text: str
+
+
+@tallystick.workflow
+async def carry(agent, page: Page | int):
+    return len(page.text) if isinstance(page, Page) and page.text else await agent.continue_as(carry, LARGE)
+
+
+LARGE = Page(text="x" * 1_000_000)
+
+
+@simulated()
+async def test_arguments_can_be_large_and_have_classes(cluster, client):
+    async with client.worker(carry):
+        for _ in range(2):
+            assert await (await client.agent("a").start(carry, Page(text=""), id="r")).result() == 1_000_000
+
+
+@pytest.mark.parametrize("fault", ["dies before", "dies after", "repeats", "answers late"])
+def test_each_link_happens_once_whatever_becomes_of_the_write(fault, monkeypatch):
+    write = WorkflowStore.write
+
+    async def faulty(store, method, request, key=""):
+        if isinstance(request, workflow_pb2.EndRunRequest) and "fault" not in happened:
+            answer = None if fault == "dies before" else await write(store, method, request, key)
+            happened.append("fault")
+            await asyncio.sleep({"repeats": 0, "answers late": 1}.get(fault, 1000))
+            if fault == "answers late":
+                return answer
+        return await write(store, method, request, key)
+
+    @simulated()
+    async def scenario(cluster, client):
+        run = await client.agent("a").start(count, 2, 1.5)
+        async with killed_afterwards(cluster, count):
+            await has_happened("fault")
+            if not fault.startswith("dies"):
+                await run.result()
+                assert not (await run.info()).recoveries
+        async with client.worker(count):
+            assert await run.result() == "end"
+        assert [each for each in happened if each != "fault"] == [2, 1, 0]
+        assert await shown_output(run) == ["link", "step"] * 3
+
+    monkeypatch.setattr(WorkflowStore, "write", faulty)
+    scenario()
+
+
+@pytest.mark.slow
+@simulated(nodes=3)
+async def test_a_chain_waits_for_the_upgrade_and_outlasts_a_restart_of_all_nodes(cluster, client, monkeypatch):
+    async with client.worker(count):
+        with monkeypatch.context() as patch:
+            patch.setattr(Replica, "version", Since.CHAINS - 1)
+            run = await client.agent("a").start(count, 3, 1)
+            await asyncio.sleep(5)
+            assert happened == [3]
+        await is_in_link(run, 1)
+        cluster.kill(*cluster.node_ids)
+        await cluster.start(*cluster.node_ids)
+        assert await run.result() == "end"
+    await cluster.wait_equal()
+    assert happened == [3, 2, 1, 0]
+
+
+@tallystick.workflow
+async def chatter(agent, number):
+    await tallystick.emit(number)
+    if number < 9:
+        await agent.continue_as(chatter, number + 1)
+
+
+@simulated()
+async def test_each_link_has_the_limit_of_output_and_a_long_chain_keeps_the_newest(cluster, client, monkeypatch):
+    monkeypatch.setattr(output, "RUN_OUTPUT_BYTES", 200)
+    monkeypatch.setattr(chains, "_KEPT_OUTPUT_BYTES", 300)
+    async with client.worker(chatter):
+        await (run := await client.agent("a").start(chatter, 0)).result()
+    assert await shown_output(run) == [6, 7, 8, 9]
+    assert (await anext(run.output(after=6))).value == 6
+    with pytest.raises(Compacted):
+        await anext(run.output(after=5))
+
+
+@tallystick.workflow
+async def with_children(agent, left):
+    await (await agent.client.agent("b").start(say, id=left)).result()
+    if left:
+        await agent.continue_as(with_children, left - 1)
+    await agent.receive()
+
+
+@pytest.mark.slow
+@simulated(runs_kept_s=60, run_output_kept_s=60)
+async def test_only_the_children_of_the_present_link_are_kept_from_expiring(cluster, client):
+    async with client.worker(with_children, say):
+        await is_in_link(await client.agent("a").start(with_children, 2), 2)
+        await asyncio.sleep(200)
+    assert [each.id async for each in client.runs(prefix="b")] == ["0"]
+
+
+@simulated()
+async def test_a_trial_stops_where_the_run_would_continue(cluster, client):
+    async with client.worker(count):
+        run = await waiting_run(client, count, 1, 1000)
+        trial = await run.fork(agent="trial")
+        with pytest.raises(TrialStopped):
+            await trial.result()
+    assert [(await each.info()).continuations for each in (run, trial)] == [0, 0] and happened == [1]
