@@ -129,12 +129,14 @@ class Write[OutcomeT = Any, ResponseT = Any](msgspec.Struct):
         expected: type of the outcome, unless that is a refusal.
         respond: returns the response, given the outcome and a header.
         key: as for `ReplicatedLog.submit`.
+        settled: the response also waits for this event.
     """
 
     command: Command
     expected: type[OutcomeT]
     respond: Callable[[OutcomeT, common_pb2.ResponseHeader], ResponseT]
     key: str = ""
+    settled: asyncio.Event | None = None
 
 
 type Prepare = Callable[[Any, Any], Write | None]
@@ -194,6 +196,8 @@ class StoreServicer(Servicer):
     async def _commit[ResponseT](self, write: Write[Any, ResponseT], context: Context) -> ResponseT:
         """Submit the command of a call that is served alone, and return its response."""
         done = await self._log.submit(write.command, timeout_s(context), write.expected, key=write.key)
+        if write.settled is not None:
+            await write.settled.wait()
         return write.respond(done, self._headers.make())
 
 

@@ -140,10 +140,11 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             priority=tagged.priority,
             has_priority=tagged.HasField("priority"),
         )
+        write: _RunWrite = calls.Write(command, RunsResult, self._respond_to_start)
         is_plain = not (command.at_unix_ms or command.timeout_ms or command.reserves)
         if is_plain and self._pushes.has_places(command.target.namespace) and self._can_begin(command.target):
-            self._pushes.offer(command)  # If the start is not proposed after all, that claim only finds nothing.
-        return calls.Write(command, RunsResult, self._respond_to_start)
+            write.settled = self._pushes.offer(command)  # If the start is not proposed, that claim only finds nothing.
+        return write
 
     def _can_begin(self, target: Target) -> bool:
         return not (self._rows.is_paused or self._read(partial(self._is_held, target)))

@@ -47,6 +47,9 @@ class GroupedWrites:
             outcomes = await self._log.propose(batch, calls.timeout_s(most_urgent))
         except TallystickError as error:
             return [error if at in writes else result for at, result in enumerate(results)]
+        for write in writes.values():
+            if write.settled is not None:
+                await write.settled.wait()
         header = self._headers.make()
         for (at, write), outcome in zip(writes.items(), outcomes, strict=True):
             try:

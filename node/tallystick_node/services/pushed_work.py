@@ -3,6 +3,9 @@
 A claim that leaves places free announces them, with the key of the worker's next claim. At the next start, the node
 makes that claim itself and notifies the worker, whose request then only collects the runs. So the node knows which runs
 have never reached their worker, and returns them to the queue.
+
+Nobody else can tell such a run from one that has begun. So a push takes only the runs of its own starts, and these are
+answered only once it is settled: the worker has the runs, or they are queued again.
 """
 
 from __future__ import annotations
@@ -11,25 +14,28 @@ import asyncio
 import contextvars
 import math
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import islice
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from tallystick.errors import TallystickError
 from tallystick_node.core.workflows.records import RunRecord
 from tallystick_node.core.workflows.returns import ReturnRuns
-from tallystick_node.core.workflows.runs import ClaimRuns, RunsResult, StartRun
+from tallystick_node.core.workflows.runs import ClaimRuns, RunsResult, StartRun, full_id
 from tallystick_node.services.replicated_log import ReplicatedLog
 
 ANNOUNCED_S: Final = 5.0
 """Time after its last claim during which a node pushes runs to a worker."""
 
-COLLECT_S: Final = 0.5
-"""Time in which a worker must collect the runs that were pushed to it. Then any worker can claim them."""
+COLLECT_S: Final = 0.05
+"""Time in which a worker must collect the runs that were pushed to it. Their starts wait that long at most."""
 
 _WORKERS_TRIED: Final = 32
 _SUBMIT_TIMEOUT_S: Final = 5.0
 _RETURN_ATTEMPTS: Final = 10
+_RETURN_AGAIN_S: Final = 0.5
 
 
 class Pushed(NamedTuple):
@@ -50,9 +56,10 @@ class _Push:
 
     def __init__(self, key: str, made_s: float) -> None:
         self.key, self.made_s = key, made_s
+        self.starts: list[str] = []
         self.runs: Sequence[RunRecord] = ()
         self.is_undecided = False
-        self.decided = asyncio.Event()
+        self.decided, self.settled = asyncio.Event(), asyncio.Event()
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -81,9 +88,11 @@ class _Places:
         self.left = self.first.limit
 
     def fits(self, start: StartRun) -> bool:
+        """If this node dies before the push is settled, the run counts a lost worker, so it must survive one."""
         claim, agent = self.first, start.target.agent
         is_own = agent == claim.agent if claim.agent else agent.startswith(claim.prefix)
-        return is_own and start.workflow in claim.workflows
+        is_served = is_own and start.workflow in claim.workflows
+        return is_served and claim.max_recoveries[claim.workflows.index(start.workflow)] > 0
 
 
 class PushedWork:
@@ -116,8 +125,11 @@ class PushedWork:
         """Return whether any worker of a namespace has announced places."""
         return namespace in self._free
 
-    def offer(self, start: StartRun) -> None:
-        """Let a claim follow a start that is proposed in this pass of the event loop, if a worker waits for it."""
+    def offer(self, start: StartRun) -> asyncio.Event | None:
+        """Let a claim follow a start that is proposed in this pass of the event loop, if a worker waits for it.
+
+        Return the event for which the answer to the start must then wait.
+        """
         now_s = asyncio.get_running_loop().time()
         for seat, places in list(islice(self._free.get(start.target.namespace, {}).items(), _WORKERS_TRIED)):
             if seat.push is None and places.until_s < now_s:
@@ -128,7 +140,9 @@ class PushedWork:
                     seat.push, seat.has_news = _Push(places.first.claim, now_s), True
                     self._start(self._claim(seat, seat.push, places), seat.context.copy())
                     seat.wake()
-                return
+                seat.push.starts.append(full_id(start.target.agent, start.id))
+                return seat.push.settled
+        return None
 
     async def collect(self, work: bytes, key: str, limit: int) -> Pushed:
         """End a worker's announcement, and return up to `limit` of the runs that were claimed with this key."""
@@ -146,12 +160,15 @@ class PushedWork:
     async def _claim(self, seat: Seat, push: _Push, places: _Places) -> None:
         self._withdraw(seat)
         try:
-            done = await self._log.submit(places.claim(), _SUBMIT_TIMEOUT_S, RunsResult)
+            claim = replace(places.claim(), starts=tuple(push.starts))
+            done = await self._log.submit(claim, _SUBMIT_TIMEOUT_S, RunsResult)
             push.runs = () if done.replayed else done.runs  # Another node may have given those to the worker.
         except TallystickError:  # The worker claims by itself, and then gets the error if it concerns its rights.
             push.is_undecided = True
         finally:
             push.decided.set()
+            if not push.runs:
+                push.settled.set()
         push.timer = asyncio.get_running_loop().call_later(COLLECT_S, self._end, seat, push)
 
     def _end(self, seat: Seat, push: _Push) -> None:
@@ -161,16 +178,22 @@ class PushedWork:
             seat.push = None
         runs, push.runs, push.timer = push.runs, (), None
         if runs:
-            self._start(self._return(runs), contextvars.Context())  # This is the node's own command.
+            self._start(self._return(runs, push.settled), contextvars.Context())  # This is the node's own command.
+        else:
+            push.settled.set()
 
-    async def _return(self, runs: Sequence[RunRecord]) -> None:
-        """If no attempt succeeds, the leases run out."""
+    async def _return(self, runs: Sequence[RunRecord], settled: asyncio.Event) -> None:
+        """The starts are stored, so they wait only for the first attempt. If none succeeds, the leases run out."""
         numbers, epochs = tuple(run.number for run in runs), tuple(run.epoch for run in runs)
         for _ in range(_RETURN_ATTEMPTS):
-            with suppress(TallystickError):
+            try:
                 await self._log.submit(ReturnRuns(self._log.unix_ms(), numbers, epochs), _SUBMIT_TIMEOUT_S, RunsResult)
-                return
-            await asyncio.sleep(COLLECT_S)
+            except TallystickError:
+                settled.set()
+                await asyncio.sleep(_RETURN_AGAIN_S)
+            else:
+                break
+        settled.set()
 
     def _start(self, work: Coroutine[object, None, None], context: contextvars.Context) -> None:
         task = asyncio.create_task(work, context=context)

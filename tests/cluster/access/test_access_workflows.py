@@ -178,10 +178,14 @@ async def test_a_pushed_run_needs_the_rights_of_its_worker_and_not_those_of_its_
         news = stub.WatchWork(request_of("WatchWork", work=work))
         await news.read()
         await stub.ClaimRuns(claim("1"))
-        await asyncio.gather(*(admin.agent(name).start(helper) for name in ("other", "team/a")))
+        starting = asyncio.gather(*(admin.agent(name).start(helper) for name in ("other", "team/a")))
+        while not ((new := await news.read()).has_pushed or new.has_work):
+            pass
         assert [run.agent for run in (await stub.ClaimRuns(claim("1+"))).runs] == ["team/a"]
+        await starting
         await cluster.set_rules(grant("worker", "read", cluster.namespace, agents=["team/*"]))
         assert await (await admin.agent("team/b").start(helper)).status() == "queued"
+        assert (await admin.agent("team/b").describe_lease()).epoch == 0
         news.cancel()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -12,15 +13,20 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.services.applier import EntryApplier
-from tallystick_node.services.pushed_work import ANNOUNCED_S
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tallystick_node.services.pushed_work import ANNOUNCED_S, COLLECT_S
+from tests.simulated.workflows.harness import happened, has_happened, note, simulated
 from tests.simulated.workflows.test_late_attempts import delay_first
 
 
-@tallystick.workflow(max_recoveries=0)
+@tallystick.workflow
 async def pushed_along(agent, what, seconds=0):
     await note(what)
     await asyncio.sleep(seconds)
+
+
+@tallystick.workflow(max_recoveries=0)
+async def never_pushed(agent, what):
+    await note(what)
 
 
 async def warm_up(client):
@@ -57,6 +63,18 @@ def may_claim(monkeypatch):
     event.set()
     monkeypatch.setattr(WorkflowStore, "write", held_back)
     return event
+
+
+@asynccontextmanager
+async def frozen_worker(cluster, may_claim):
+    """Have a worker that has announced its places, and collects nothing. Its leases would outlast any test."""
+    async with cluster.connect(actor="slow") as slow, slow.worker(pushed_along, never_pushed, ttl_s=600):
+        await warm_up(slow)
+        may_claim.clear()
+        try:
+            yield
+        finally:
+            may_claim.set()
 
 
 @pytest.mark.parametrize("concurrency", [1, 10])
@@ -98,11 +116,8 @@ async def test_a_worker_gets_only_runs_that_it_serves_and_has_places_for(cluster
 
 @simulated()
 async def test_a_run_that_never_reaches_its_worker_goes_to_another_without_a_recovery(cluster, client, may_claim):
-    async with cluster.connect(actor="slow") as slow, slow.worker(pushed_along, ttl_s=600):
-        await warm_up(client)
-        may_claim.clear()
+    async with frozen_worker(cluster, may_claim):
         run = await client.agent("a").start(pushed_along, "a")
-        assert await run.status() == "running"
         async with client.worker(pushed_along) as worker:
             await run.result(timeout_s=1)
         info = await run.info()
@@ -111,33 +126,72 @@ async def test_a_run_that_never_reaches_its_worker_goes_to_another_without_a_rec
     assert (happened, info.recoveries, info.worker) == (["first", "a"], 0, worker.holder)
 
 
+@pytest.mark.parametrize("together", [1, 3])
+@pytest.mark.parametrize(
+    ("then", "status", "effects"),
+    [
+        pytest.param(lambda agent, run: run.cancel(), "cancelled", [], id="cancel"),
+        pytest.param(
+            lambda agent, run: agent.start(pushed_along, "new", if_busy="replace"), "cancelled", ["new"], id="replace"
+        ),
+        pytest.param(lambda agent, run: agent.update({"x": 1}), "queued", ["a"], id="update"),
+        pytest.param(lambda agent, run: agent.delete(), None, [], id="delete"),
+    ],
+)
 @simulated()
-async def test_a_returned_run_has_not_begun(cluster, client, may_claim):
-    async with cluster.connect(actor="slow") as slow, slow.worker(pushed_along):
-        await warm_up(client)
-        may_claim.clear()
-        run = await client.agent("a").start(pushed_along, "a")
-        await has_status(run, "queued")
-        await run.cancel()
-        assert await run.status() == "cancelled"
+async def test_an_uncollected_run_has_not_begun(cluster, client, may_claim, entries, then, status, effects, together):
+    async with frozen_worker(cluster, may_claim):
+        names = ["a", "b", "c"][:together]
+        run, *_ = await asyncio.gather(*(client.agent(name).start(pushed_along, name) for name in names))
+        await then(client.agent("a"), run)
+        if status:
+            info = await run.info()
+            assert (info.status, info.started, info.worker) == (status, None, "")
+        assert ["ReturnRuns"] in entries
         may_claim.set()
+        await asyncio.sleep(1)
+    assert sorted(happened) == sorted(["first", *effects, *names[1:]])
 
 
-@pytest.mark.parametrize("late_s", [0.4, 0.5, 0.6])
+@simulated()
+async def test_a_cancel_that_overtakes_the_answer_to_the_start_ends_the_run(cluster, client, may_claim):
+    async with frozen_worker(cluster, may_claim):
+        starting = asyncio.ensure_future(client.agent("a").start(pushed_along, "a", id="r"))
+        await asyncio.sleep(COLLECT_S / 2)
+        await (run := client.agent("a").get_run("r")).cancel()
+        assert (await run.status(), starting.done()) == ("running", False)
+        info = await (await starting).info()
+        assert (info.status, info.started, info.worker) == ("cancelled", None, "")
+
+
+@pytest.mark.parametrize(("workflow", "after_s"), [(pushed_along, 5), (never_pushed, 5), (never_pushed, COLLECT_S / 2)])
+@simulated(nodes=3)
+async def test_a_run_begins_although_its_node_dies_after_the_start(cluster, client, may_claim, workflow, after_s):
+    async with frozen_worker(cluster, may_claim):
+        starting = asyncio.ensure_future(client.agent("a").start(workflow, "a"))
+        await asyncio.wait([starting], timeout=after_s)
+        cluster.power_cut(*cluster.node_ids)
+        await cluster.start(*cluster.node_ids)
+        async with client.worker(workflow):
+            await (run := await starting).result(timeout_s=30)
+    assert (happened, (await run.info()).recoveries) == (["first", "a"], 0)
+
+
+@pytest.mark.parametrize("late_s", [COLLECT_S * each for each in (0.8, 1, 1.1, 1.2, 2)])
 @simulated()
 async def test_a_worker_that_comes_late_executes_the_run_once(cluster, client, may_claim, late_s):
     async with cluster.connect(actor="slow") as slow, slow.worker(pushed_along, ttl_s=1):
         await warm_up(client)
         may_claim.clear()
+        asyncio.get_running_loop().call_later(late_s, may_claim.set)
         run = await client.agent("a").start(pushed_along, "a", 2)
-        await asyncio.sleep(late_s)
-        may_claim.set()
         await run.result(timeout_s=5)
     assert (happened, (await run.info()).recoveries) == (["first", "a"], 0)
 
 
 @simulated()
 async def test_a_run_stays_with_the_worker_that_got_it_by_a_repeated_claim(cluster, client, monkeypatch):
+    monkeypatch.setattr("tallystick_node.services.pushed_work.COLLECT_S", 0.5)  # So the repetition comes first.
     async with client.worker(pushed_along):
         await warm_up(client)
         deliver = delay_first(client, monkeypatch, lambda name, _: name == "ClaimRunsRequest")

@@ -19,7 +19,7 @@ from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.run_listings import RunFilter
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
 
-VERBS = set("start claim renew return cancel retry send schedule fire remove suspend end expire wake".split())  # noqa: SIM905
+VERBS = set("start claim push renew return cancel retry send schedule fire remove suspend end expire wake".split())  # noqa: SIM905
 
 
 def run_line(database, verb, words, options):
@@ -50,6 +50,9 @@ def command_of(rows, verb, words, options):
             now, of, rest[0], "w", b"[]", time(options.get("delay")), number("limit"), busy, number("parent")
         ),
         "claim": lambda: runs.ClaimRuns(now, "demo", ("w",), (1,), "", "", "worker", words[0], 1000, 10),
+        "push": lambda: runs.ClaimRuns(
+            now, "demo", ("w",), (1,), "", "", "worker", words[0], 1000, 10, starts=tuple(map(full_id_of, rest))
+        ),
         "renew": lambda: renewals.RenewRuns(now, "demo", words[0], "", *numbers_and_epochs(rest)),
         "return": lambda: returns.ReturnRuns(now, *numbers_and_epochs(words)),
         "cancel": lambda: runs.CancelRun(now, of, rest[0], "force" in options),
@@ -66,6 +69,10 @@ def command_of(rows, verb, words, options):
         "wake": lambda: conditions.WakeRuns(now, options.get("ns", "demo"), condition_on(words[0])),
     }
     return makers[verb]()
+
+
+def full_id_of(word):
+    return runs.full_id(*word.split("/"))
 
 
 def numbers_and_epochs(words):

@@ -2275,6 +2275,7 @@ class ClaimRuns(_message.Message):
     BEGUN_FIRST_FIELD_NUMBER: _builtins.int
     LACKS_JOURNAL_FIELD_NUMBER: _builtins.int
     KEEPS_WRITES_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -2299,6 +2300,10 @@ class ClaimRuns(_message.Message):
     def max_recoveries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def budgets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def starts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """since version 9"""
+
     def __init__(
         self,
         *,
@@ -2321,10 +2326,11 @@ class ClaimRuns(_message.Message):
         begun_first: _builtins.bool = ...,
         lacks_journal: _builtins.bool = ...,
         keeps_writes: _builtins.bool = ...,
+        starts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "begun_first", b"begun_first", "budgets", b"budgets", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "keeps_writes", b"keeps_writes", "lacks_journal", b"lacks_journal", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "begun_first", b"begun_first", "budgets", b"budgets", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "isolates", b"isolates", "keeps_writes", b"keeps_writes", "lacks_journal", b"lacks_journal", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "run", b"run", "starts", b"starts", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

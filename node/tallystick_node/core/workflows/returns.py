@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from tallystick_node.core.types import Applied
-from tallystick_node.core.workflows.queues import release
-from tallystick_node.core.workflows.records import RunRecord, RunStatus
+from tallystick_node.core.workflows.queues import end_run, release
+from tallystick_node.core.workflows.records import RunStatus
 from tallystick_node.core.workflows.runs import RunsResult
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class ReturnRuns(Struct, frozen=True):
-    """Queue runs again, each named with its epoch.
+    """Undo the first claim of runs, each named with its epoch. One that was cancelled meanwhile ends without beginning.
 
     One whose lease was renewed stays as it is, because its worker has got it by repeating the claim.
     """
@@ -30,19 +30,19 @@ class ReturnRuns(Struct, frozen=True):
 
 
 def give_back(tables: Tables, command: ReturnRuns) -> Applied:
-    rows, now, returned = tables.workflows, command.time_unix_ms, list[RunRecord]()
+    rows, now = tables.workflows, command.time_unix_ms
     events: list[Event] = []
     for number, epoch in zip(command.numbers, command.epochs, strict=True):
         run = rows.run_numbered(number)
-        if run is None or (run.status, run.epoch) != (RunStatus.RUNNING, epoch):
+        if run is None or (run.status, run.epoch, run.claims) != (RunStatus.RUNNING, epoch, 1):
             continue
         if (lease := tables.leases.lease(run.target)) is None or lease.mark:
             continue
-        run = run._replace(status=RunStatus.QUEUED, due_unix_ms=now)
-        if run.claims == 1 and not run.cancel:  # It has not begun, so a cancel can still end it at once.
-            run = run._replace(due_unix_ms=run.created_unix_ms, has_turn=False, claims=0, holder="", claim="")
-            run = run._replace(started_unix_ms=0, deadline_unix_ms=0, first_seq=0)
-        rows.save_run(run)
-        returned.append(run)
-        events += release(tables, run, now, "")
-    return Applied(RunsResult(tuple(returned)), tuple(events))
+        run = run._replace(status=RunStatus.QUEUED, due_unix_ms=run.created_unix_ms, has_turn=False, claims=0)
+        run = run._replace(holder="", claim="", started_unix_ms=0, deadline_unix_ms=0, first_seq=0)
+        if run.cancel:
+            events += end_run(tables, run, RunStatus.CANCELLED, b"null", now, "")
+        else:
+            rows.save_run(run)
+            events += release(tables, run, now, "")
+    return Applied(RunsResult(), tuple(events))

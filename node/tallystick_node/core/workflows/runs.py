@@ -145,6 +145,7 @@ class ClaimRuns(Struct, frozen=True):
     `suspects.py` apply.
     `budgets` is empty, or has the declared budget of each workflow. `begun_first`: new runs come after all others.
     `keeps_writes`: the pairs of `run_writes.py` are stored from now on.
+    `starts`: a node pushes these new runs, each named by `full_id`. If another run is ready too, nothing is claimed.
     """
 
     time_unix_ms: int
@@ -167,6 +168,7 @@ class ClaimRuns(Struct, frozen=True):
     begun_first: bool = False
     lacks_journal: bool = False
     keeps_writes: bool = False
+    starts: tuple[str, ...] = ()
 
     @property
     def until_unix_ms(self) -> int:
@@ -356,6 +358,11 @@ def token_of(origin: str) -> str:
     return hashlib.sha256(origin.encode()).hexdigest()[:_TOKEN_CHARS]
 
 
+def full_id(agent: str, run_id: str) -> str:
+    """Return what identifies a run in its namespace."""
+    return f"{agent}\n{run_id}"
+
+
 def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     rows, target, now = tables.workflows, command.target, command.time_unix_ms
     fingerprint = command.fingerprint or fingerprint_of(command.workflow, command.arguments)
@@ -457,6 +464,9 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
     if len(ready) == limit and (urgent := rows.urgent(work, until_unix_ms, limit, now)):  # Otherwise all get a place.
         choices = priorities.choose_runs(rows, [*urgent, *ready], rows.ready(work, until_unix_ms, limit, now))
         ready = [each.run for each in choices]
+    for run in ready if command.starts else ():
+        if run.claims or full_id(run.agent, run.id) not in command.starts:
+            return Applied(RunsResult())
     if command.isolates:
         ready = suspects.admit(tables, work, command.holder, ready, now)
     if choices:
