@@ -57,9 +57,6 @@ class Sandbox(Protocol):
     def answer(self, request: Any) -> Any:
         """Return the answer to a request, or None if it isn't about a copy."""
 
-    def stop(self, why: str, /) -> NoReturn:
-        """End the trial."""
-
 
 SANDBOX: Final[ContextVar[Sandbox | None]] = ContextVar("tallystick_sandbox", default=None)
 """Set for the code of a trial, together with `REFUSE_WRITE`, which gets each write that the sandbox doesn't answer."""

@@ -187,6 +187,7 @@ class CallReader:
         self._store, self._run, self._name = store, run, steps_name(run.token)
         self.steps: dict[str, step_pb2.StepInfo] = {}
         self.notes: list[Note] = []
+        self.origins: dict[str, Origin] = {}
         self.failures: dict[str, Note] = {}
         self._requests = _Requests()
 
@@ -205,6 +206,7 @@ class CallReader:
         ]
         for name, each in details.items():
             found += [(self._graph_call(call, self.steps[name]), Origin(outer=call.outer)) for call in each.graph_calls]
+        self.origins = {call.id: origin for call, origin in found}
         return [replace(each, index=index) for index, each in enumerate(_nested(found))]
 
     @property

@@ -15,9 +15,11 @@ from tallystick.secrets import Env
 from tallystick.testing import replay_run
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.trials import case as cases
+from tests.simulated.harness.schemas import BY_NUMBER, begin
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.support.complaint import check_complaint, evaluated
 
+pytestmark = pytest.mark.slow
 made: list[str] = []
 code: dict[str, object] = {}
 
@@ -307,6 +309,71 @@ async def test_a_step_that_an_earlier_run_has_made_once_keeps_its_result(cluster
 
 
 @tallystick.step
+async def grade():
+    return code["grade"]
+
+
+@tallystick.workflow
+async def graded(agent):
+    return 1 / await grade()
+
+
+@simulated()
+async def test_a_call_that_a_retry_has_replaced_is_left_out(cluster, client):
+    code["grade"] = 0
+    async with client.worker(graded):
+        run = await finished(client, graded)
+        code["grade"] = 2
+        await run.retry(from_call=0)
+        await run.result()
+    trial = await replay_run(graded, run)
+    assert (trial.result, trial.difference) == (0.5, "")
+
+
+@tallystick.model_call
+async def costly(number):
+    made.append("model")
+    tallystick.usage(dollars=1)
+    await asyncio.sleep(1)
+    return code["prompt"] == "curt"
+
+
+@tallystick.workflow(budget={"dollars": 3})
+async def limited(agent):
+    number = 0
+    while (await agent.first(reply=costly(number), limit=agent.sleep(60))) != ("reply", True):
+        number += 1
+
+
+@simulated()
+async def test_a_fork_has_its_own_budget_and_no_skipped_sleep_cuts_its_model_off(cluster, client):
+    async with client.worker(limited):
+        run = await finished(client, limited)
+        await (await run.fork(agent="t1")).result()
+        assert made == ["model"]
+        code["prompt"] = "endless"
+        with pytest.raises(tallystick.RunCancelled):
+            await (await run.fork(agent="t2")).result()
+    assert len(made) <= 5
+    assert (await run.info()).usage == {"dollars": 1}
+
+
+@tallystick.workflow
+async def planning(agent):
+    await agent.append(ops.set("/tasks/t2", code["prompt"]))
+    return await agent.get_state()
+
+
+@simulated()
+async def test_the_copy_of_an_old_state_is_upcast(cluster, client):
+    await begin(client, "planner-1")
+    async with cluster.connect(schemas=[BY_NUMBER]) as newer, newer.worker(planning):
+        await (run := await newer.agent("planner-1").start(planning)).result()
+        code["prompt"] = "kind"
+        assert (await replay_run(planning, run)).result == {"tasks": {"t0": "look", "t1": "leap", "t2": "kind"}}
+
+
+@tallystick.step
 async def research():
     return await think(code["prompt"], await lookup(1))
 
@@ -378,7 +445,6 @@ async def loop(agent, text):
     return reply["text"]
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_complaint_leads_to_a_better_prompt(cluster, client, tmp_path):
     await check_complaint(client, loop, code, made, tmp_path)

@@ -14,6 +14,7 @@ from tallystick.errors import Invalid, Reason, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.runs.call import Call
+from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.refusals import refusal
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
@@ -183,6 +184,11 @@ class Part:
     def timeout_error(self) -> TimeoutError:
         """Return the error for a call that has exceeded its time limit."""
         return TimeoutError(f"{self.label} took longer than {self.retry.timeout_s} s; its effect may have happened")
+
+
+def task_name(run: str, label: str, inside: str, place: object) -> str:
+    """Return the name of a task's scope. `place` has its namespace without ids, its step and its path."""
+    return call_name(run, label, call_digest(label, inside, stable_json(place)), 1)
 
 
 def stable_json(value: object) -> Any:

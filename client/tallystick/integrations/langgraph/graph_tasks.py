@@ -66,7 +66,7 @@ from tallystick.integrations.langgraph.graph_journal import (
     scope_of_interrupt,
 )
 from tallystick.integrations.langgraph.graph_order import StartOrder
-from tallystick.integrations.langgraph.graph_parts import Part, stable_json
+from tallystick.integrations.langgraph.graph_parts import Part, stable_json, task_name
 from tallystick.integrations.langgraph.graph_permits import GraphPermits
 from tallystick.integrations.langgraph.graph_pools import watching_threads
 from tallystick.integrations.langgraph.graph_records import GraphRecords
@@ -639,8 +639,8 @@ class GraphTasks(BaseCallbackHandler):
         ns, label = metadata[_NS], f"task/{metadata['langgraph_node']}"
         place = [_TASK_IDS.sub("", ns) if is_watched else ns, metadata["langgraph_step"], metadata["langgraph_path"]]
         tasks = self._scope(outer, _tasks_in(outer))
-        digest = call_digest(label, self._turn if outer is self._root.scope else outer.inside, stable_json(place))
-        scope = self._scope(tasks, call_name(self._run.name, label, digest, 1))
+        inside = self._turn if outer is self._root.scope else outer.inside
+        scope = self._scope(tasks, task_name(self._run.name, label, inside, place))
         scope.may_suspend &= is_watched
         part = self._parts[ns] = Part(label, ns, scope.inside, scope, outer, self._options.task)
         part.graph_step = metadata["langgraph_step"]

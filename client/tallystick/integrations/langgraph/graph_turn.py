@@ -28,7 +28,7 @@ from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON
 from tallystick._model.outline import outline
 from tallystick._model.question_names import YES_AND_NO
-from tallystick._rpc.calls import REFUSE_WRITE
+from tallystick._rpc.calls import REFUSE_WRITE, SANDBOX
 from tallystick._warnings import WarningCode
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
@@ -252,6 +252,7 @@ class _Turn:
         """The step and the loop in which the turn began. After `keep`, they may be those of the earlier code."""
         self._checked_answers: dict[str, int] = {}
         self._handlers = ErrorHandlers(scope.run)
+        self._plain_saver = saver
         self._saver = parts_of(saver).for_workflow(
             self._before_write, self._after_read, self._check_output, self._note_error, self._checked_answers
         )
@@ -314,7 +315,13 @@ class _Turn:
         if note := self._scope.run.replay.notes.get(BEGUN, self._context_key):
             await check_skipped(self._context, note.value)
             await self._variables.check_skipped(note.value)
-        if REFUSE_WRITE.get():
+        if SANDBOX.get():
+            from tallystick.integrations.langgraph.graph_trial import GraphTrial
+
+            own = self._graph.copy({"checkpointer": self._plain_saver}), self._thread_id, self._name, self._home
+            if await (trial := GraphTrial(cast("Any", self._execution), self._loop, *own)).prepare():
+                return await trial.run(given, self._config, self._context)
+        elif REFUSE_WRITE.get():
             await self._check_before_deploy()
         self._loop.reruns.turn = self._name
         try:

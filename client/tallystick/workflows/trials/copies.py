@@ -67,9 +67,6 @@ class Copies:
         self.own: Final = OwnState(original.states.get(original.agent))
         self._case, self._stop = original, stop
 
-    def stop(self, why: str, /) -> NoReturn:
-        self._stop(why)
-
     def answer(self, request: Any) -> Any:
         """Return the answer to a request, or None if it isn't about a copy."""
         if not isinstance(request, _ON_STATE) or request.agent.namespace != self._case.namespace:
@@ -78,7 +75,7 @@ class Copies:
         if request.agent.branch not in ("", MAIN) or not (is_own or name in self._case.states):
             return None
         if (state := self.own.newest if is_own else self._case.states[name]) is None:
-            self.stop("it uses the state, but retention has removed the one that the original had")
+            self._stop("it uses the state, but retention has removed the one that the original had")
         if isinstance(request, state_pb2.ReadRequest):
             return self._read(state, request) if self._is_newest(name, state, request) else None
         if isinstance(request, reads_pb2.ReadStatesRequest):
@@ -96,7 +93,7 @@ class Copies:
     def _is_newest(self, name: str, state: State, point: state_pb2.ReadRequest | reads_pb2.ReadPoint) -> bool:
         """Earlier states are those of the store. The copy has only its newest one."""
         if point.WhichOneof("at") == "seq" and self._case.states[name].seq < point.seq < state.seq:
-            self.stop("it reads an earlier version of its own changes, which a trial doesn't keep")
+            self._stop("it reads an earlier version of its own changes, which a trial doesn't keep")
         return point.WhichOneof("at") is None or (point.HasField("seq") and point.seq >= state.seq)
 
     def _read(self, state: State, request: state_pb2.ReadRequest) -> state_pb2.ReadResponse:

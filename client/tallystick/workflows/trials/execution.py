@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -48,7 +49,7 @@ from tallystick.workflows.run_calls import kind_of
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.trials.case import NULL, Case, Record, value_of
 from tallystick.workflows.trials.copies import Copies, TrialLog, TrialOutput
-from tallystick.workflows.trials.original import Original, Plan, arguments_of, is_model, stays_inside, step_of
+from tallystick.workflows.trials.original import NODE, Original, Plan, arguments_of, is_model, stays_inside, step_of
 from tallystick.workflows.trials.outcome import Trial
 from tallystick.workflows.trials.turns import NEW_SLEEP, UNKNOWN, Turns
 from tallystick.workflows.values import Suspended, TrialStopped
@@ -86,7 +87,7 @@ class Runner:
 
     async def __call__(self, case: Case, plan: Plan, meter: Meter | None = None) -> Trial:
         async def confined() -> Trial:
-            return await _TrialExecution(self, case, plan, meter or Meter()).run_trial()
+            return await TrialExecution(self, case, plan, meter or Meter()).run_trial()
 
         return await asyncio.create_task(confined())  # The refusal of writes stays in the context of that task.
 
@@ -94,7 +95,7 @@ class Runner:
 class TrialReplay(Replay):
     """The calls of a trial. Every call of a run begins here, so a kind of call that isn't known is never made."""
 
-    trial: _TrialExecution
+    trial: TrialExecution
 
     async def begin(self, call: Call) -> bool:
         if not await super().begin(call):
@@ -123,7 +124,9 @@ class _TrialControl(WorkflowControl):
         await self._suspension.check_not_over()
 
 
-class _TrialExecution(Execution):
+class TrialExecution(Execution):
+    """One trial. It has no lease, and its output goes to no writer."""
+
     replay_class, control_class = TrialReplay, _TrialControl
 
     def __init__(self, runner: Runner, case: Case, plan: Plan, meter: Meter) -> None:
@@ -131,13 +134,13 @@ class _TrialExecution(Execution):
         # What is true of a copy must not become the cause of a real write, nor count as the real state's version.
         calls.trackers, calls.versions = ReadTracker(is_on=False), SchemaVersionCache(calls.versions.known)
         store = WorkflowStore(calls, case.namespace, runner.store.actor)
-        self._case, self._plan, self._meter = case, plan, meter
-        self._original, self._turns, self._copies = Original(case, plan), Turns(), Copies(case, self.refuse)
+        self._case, self.plan, self.meter = case, plan, meter
+        self.original, self._turns, self.copies = Original(case, plan), Turns(), Copies(case, self.refuse)
         self._stop: TrialStopped | None = None
         self._records: dict[str, Record] = {}
         self._usage, self._request_bytes, self._difference, self._seq = Counter[str](), 0, "", 0
         log = runner.open_log(store, case.agent)
-        self._log = TrialLog(log, store, self._copies)
+        self._log = TrialLog(log, store, self.copies)
         run = workflow_pb2.RunInfo(agent=case.agent, id=case.id, token=case.token, schedule=case.schedule)
         run.arguments, run.created_unix_ms = bytes(case.arguments), calls.runtime.unix_ms()
         parts = (
@@ -166,7 +169,7 @@ class _TrialExecution(Execution):
 
     async def run_trial(self) -> Trial:
         REFUSE_WRITE.set(lambda: self.refuse("it would have written to the store, outside its own state"))
-        SANDBOX.set(self._copies)
+        SANDBOX.set(self.copies)
         for variable, value in ((CURRENT, None), (WRITER, None), (FRAMEWORK_LOOPS, ())):
             cast("Any", variable).set(value)
         result, stored, error = None, cast("JSON", None), cast("Exception | None", None)
@@ -197,17 +200,17 @@ class _TrialExecution(Execution):
         """Return the result that a call gets, or raise its error. Return None if the call has to be made."""
         if self._stop:  # The code has caught the end of the trial.
             self.refuse("")
-        original, record = self._original, self._original.take(call)
+        original, record = self.original, self.original.take(call)
         self._begin_record(call)
         is_library = step_of(call) is None
         if record and original.is_corrected(record):
             original.skip(record)
             step = step_of(call)
-            return (step.step.in_trial.as_stored(self._plan.correction[0]) if step else self._plan.correction[0],)
+            return (step.step.in_trial.as_stored(self.plan.correction[0]) if step else self.plan.correction[0],)
         if stays_inside(call) or (is_library and call.label in _DRAWN and not (record and record.has_outcome)):
-            self._copies.own.repeat([each for each in record.changes if each.seq < record.begun_seq] if record else ())
+            self.copies.own.repeat([each for each in record.changes if each.seq < record.begun_seq] if record else ())
             return None
-        if self._plan.allows(call) and not (record and original.is_before(record)):
+        if self.plan.allows(call) and not (record and original.is_before(record)):
             self._admit_live(call, is_new=record is None)
             return None
         if record and record.has_outcome:
@@ -221,8 +224,12 @@ class _TrialExecution(Execution):
         why = "the original has no outcome for that call" if record else "the original has made no equal call"
         return self.refuse(f"it would have called {shown}, and {why}", call)
 
+    def enter_turn(self, runs: Sequence[Record], earlier_tasks: AbstractSet[str]) -> None:
+        """Let an adapter run a graph's turn after some of its tasks, in place of the original's steps for it."""
+        self.copies.own.repeat(change for each in self.original.open(runs, earlier_tasks) for change in each.changes)
+
     def _admit_live(self, call: Call, *, is_new: bool) -> None:
-        if problem := self._meter.before_call(is_model=is_model(call)):
+        if problem := self.meter.before_call(is_model=is_model(call)):
             self.refuse(problem, call)
         self._turns.working.add(call)
         if (step := step_of(call)) and is_model(call):
@@ -237,9 +244,9 @@ class _TrialExecution(Execution):
         try:
             await self._wait(call, record.ended_seq)
         except asyncio.CancelledError:
-            self._original.put_back(record)
+            self.original.put_back(record)
             raise
-        self._copies.own.repeat(change for each in self._original.skip(record) for change in each.changes)
+        self.copies.own.repeat(change for each in self.original.skip(record) for change in each.changes)
         values = self.store.values
         if record.status == "done":
             return (with_shape(await values.restored(bytes(record.result)), record.shape),)
@@ -296,10 +303,10 @@ class _TrialExecution(Execution):
         if record is None or not isinstance(error, Exception | None):
             return
         if was_live and is_model(call) and error is None:
-            self._meter.after_model(record.usage)
-        for each in self._copies.own.changes:
+            self.meter.after_model(record.usage)
+        for each in self.copies.own.changes:
             each.seq = self._next_seq()
-        record.changes, self._copies.own.changes = self._copies.own.changes, []
+        record.changes, self.copies.own.changes = self.copies.own.changes, []
         record.ended_unix_ms, record.ended_seq = self._calls.runtime.unix_ms(), self._next_seq()
         if error is None:
             record.status = "done"
@@ -317,10 +324,10 @@ class _TrialExecution(Execution):
         if record := self._records.get(f"{self.run.name}:{step}") or self._records.get(step):
             record.usage = {**record.usage, **{key: record.usage.get(key, 0) + each for key, each in figures.items()}}
         self._usage.update(figures)
-        self._meter.add(figures)
+        self.meter.add(figures)
 
     def _trial(self, result: object, stored: JSON, error: Exception | None) -> Trial:
-        left_out = [] if isinstance(error, TrialStopped) else self._original.left_out()
+        left_out = [] if isinstance(error, TrialStopped) else self.original.left_out()
         missing = next((f"left out: {each.name}" for each in left_out if each.has_outcome and _counts(each)), "")
         own = msgspec.structs.replace(
             self._case,
@@ -330,12 +337,14 @@ class _TrialExecution(Execution):
             usage=dict(self._usage),
             calls=_nested(self._records),
         )
-        state = value_of(newest.value) if (newest := self._copies.own.newest) else None
+        state = value_of(newest.value) if (newest := self.copies.own.newest) else None
         return Trial(error, self._difference or missing, self.output.decoded(), state, result, own, self._case)
 
 
 def _counts(record: Record) -> bool:
     """Return whether it makes a difference that only one of two runs has a call."""
+    if record.name.startswith(NODE):  # Nodes stand for the model calls in them.
+        return False
     return record.kind in ("step", "tool") or record.name in (ASK, *ADDRESSED) or record.name.startswith(CHILD)
 
 

@@ -34,10 +34,9 @@ async def fork(
     chosen = None if at is None else chosen_call(case.run_calls(), at)
     plan = Plan(names, at=chosen.index if chosen else 0)
     for step in around(case.calls, plan.at):
-        if step.name.startswith("graph.") and step.kind != "question":
-            text = "a trial can't begin inside a turn of a graph, which it takes from the original as a whole"
-            raise Invalid(text, metadata={"field": "at"}, advice="Choose a call before or after that turn.")
-        if not (step.kind in ("question", "model") or plan.lists(step.name)):
+        if step.name == "graph.run":
+            _check_in_graph(case.calls[plan.at].name, plan, has_correction=bool(correction))
+        elif not (step.kind in ("question", "model") or step.name == "graph.interrupt" or plan.lists(step.name)):
             text = f"that call is inside {step.name}, whose own code would have to run again"
             raise Invalid(text, metadata={"field": "live"}, advice=f"If that is safe, add {step.name!r} to `live`.")
     given = {"origin": [*origin], "call": chosen.id if chosen else "", "index": plan.at, "live": names}
@@ -53,6 +52,15 @@ async def fork(
     except Conflict as error:
         raise exists if error.reason is Reason.SEQ_CONFLICT else error from None
     await store.start(request, arguments)
+
+
+def _check_in_graph(name: str, plan: Plan, *, has_correction: bool) -> None:
+    if has_correction:
+        text = "a trial can't replace a result inside the turn of a graph, whose nodes keep their own results"
+        raise Invalid(text, metadata={"field": "result"}, advice="")
+    if name.startswith("model/") and not plan.lists(f"tool/{(node := name.removeprefix('model/'))}"):
+        text = f"that call is inside the node {node}, whose own code would have to run again"
+        raise Invalid(text, metadata={"field": "live"}, advice=f"If that is safe, add {node!r} to `live`.")
 
 
 def _state_before(case: Case, index: int) -> JSON:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Final, cast
 
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
+from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.hosted_tools import acts_at_provider
@@ -17,6 +19,9 @@ from tallystick.runs.origin import Origin, arguments_in
 from tallystick.runs.races.first import FIRST
 from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.workflows.trials.case import Case, Record
+
+NODE: Final = "node/"
+"""Begins the label of a graph's node, which is a call only in a trial."""
 
 _ON_COPY: Final = frozenset(
     [
@@ -118,7 +123,7 @@ class Original:
     """The calls of the original. Each stands for one call of the trial, so a second payment is a new call."""
 
     def __init__(self, case: Case, plan: Plan) -> None:
-        records = case.calls
+        records = list(case.calls)
         self._records, self._plan = records, plan
         self._places = {each.id: index for index, each in enumerate(records)}
         self._origins = {each.id: Origin.of(each.origin) for each in records}
@@ -198,6 +203,40 @@ class Original:
             self._left[_label(each)].pop(each.id, None)
             found += self._inner[each.id]
         return found
+
+    # The turns of graphs, whose nodes and tools the original has not stored as calls
+
+    def numbered(self, name_of: Callable[[int], str]) -> list[Record]:
+        """Return the calls that have the names for 0, 1 and so on."""
+        names = itertools.takewhile(self._places.__contains__, map(name_of, itertools.count()))
+        return [self._records[self._places[each]] for each in names]
+
+    def are_before(self, records: Sequence[Record]) -> bool:
+        return bool(records) and all(map(self.is_before, records))
+
+    def is_chosen_in(self, scopes: AbstractSet[str]) -> bool:
+        """Return whether the chosen call is inside one of the scopes with these ids."""
+        return any(self._is_in(each, scopes) for each in self._records[self._plan.at : self._plan.at + 1])
+
+    def _is_in(self, record: Record, scopes: AbstractSet[str]) -> bool:
+        return not scopes.isdisjoint(self._origins[record.id].outer_ids)
+
+    def open(self, runs: Sequence[Record], earlier_tasks: AbstractSet[str]) -> list[Record]:
+        """Skip the steps of a turn, but for the calls that its later tasks have made. Return what is skipped."""
+        first, last = (self._places[runs[0].id], self._places[runs[-1].id]) if runs else (0, 0)
+        skipped = [each for each in self._records[first:last] if each.name == "graph.interrupt"]
+        for run in runs:
+            self._left[run.name].pop(run.id, None)
+            skipped += [each for each in self._inner[run.id] if "#" in each.id or self._is_in(each, earlier_tasks)]
+        return [inner for each in skipped for inner in self.skip(each)]
+
+    def add_tool(self, label: str, tool_input: str, result: JSON) -> None:
+        """Take the outcome of a tool that an adapter has found in the original's conversation."""
+        record = Record(f"run::tool:{len(self._records)}:1", stored_label(label), "tool", "done")
+        record.set_result(encode(result))
+        self._places[record.id], self._origins[record.id] = len(self._records), Origin(tool_input=tool_input)
+        self._left[record.name][record.id] = record
+        self._records.append(record)
 
     def left_out(self) -> list[Record]:
         """Return the calls that the trial hasn't made."""

@@ -106,8 +106,7 @@ async def _record(store: WorkflowStore, reader: CallReader, call: RunCall) -> Re
     record = Record(call.id, call.name, call.kind, call.status, call.parent, error=call.error, usage=call.usage)
     record.begun_unix_ms, record.ended_unix_ms = to_unix_ms(call.begun), to_unix_ms(call.ended) if call.ended else 0
     record.begun_seq, record.ended_seq = call.begun_seq, call.ended_seq
-    if stored := reader.history.find(call.id):
-        record.origin = stored.origin.cause
+    record.origin = reader.origins[call.id].cause
     if call.status == "done":
         step = reader.steps.get(call.id)
         record.set_result(await store.values.load(step.result, None) if step else encode(call.result))
