@@ -29,7 +29,7 @@ NO_WRITES = {
     "Outbox": "discard go_offline wait_online",
     "Payloads": "get open save",
     "PendingAppend": "done result",
-    "RunHandle": "calls info output result status",
+    "RunHandle": "calls export info output result status",
     "Schemas": "payload",
     "Steps": "failed first_completed forget load loaded whole",
     "StoredContext": "blame discard_late_edits history late_edits overlaps presence roots show to_json trim",
