@@ -79,7 +79,7 @@ TOPICS: Final = (
         "send messages and wait are [methods of the agent](agent.md#workflows), and those that start workers and list "
         "runs are [methods of the client](client.md#workflows).",
         "workflows.decorator workflows.emit workflows.handle workflows.worker workflows _model.divergence _current_run",
-        "workflow emit usage current_run RunHandle RunClaim Worker RunInfo",
+        "workflow workflow_named emit usage current_run RunHandle RunClaim Worker RunInfo",
     ),
     Topic(
         "leases",

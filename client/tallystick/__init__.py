@@ -198,6 +198,7 @@ if TYPE_CHECKING:
     from tallystick.workflows.handle import RunHandle as RunHandle
     from tallystick.workflows.run_calls import RunCall as RunCall
     from tallystick.workflows.run_claims import RunClaim as RunClaim
+    from tallystick.workflows.tagging import workflow_named as workflow_named
     from tallystick.workflows.values import Cancelled as Cancelled
     from tallystick.workflows.values import OutputEvent as OutputEvent
     from tallystick.workflows.values import RunCancelled as RunCancelled
@@ -271,6 +272,7 @@ _EXPORTS: Final = (
     ("tallystick.workflows.handle", "RunHandle"),
     ("tallystick.workflows.run_calls", "RunCall"),
     ("tallystick.workflows.run_claims", "RunClaim"),
+    ("tallystick.workflows.tagging", "workflow_named"),
     ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunCheck RunInfo RunName RunStatus"),
     ("tallystick.workflows.values", "ScheduleInfo Suspended TrialStopped WorkerInfo WorkersLost"),
     ("tallystick.workflows.worker", "Worker"),

@@ -677,9 +677,11 @@ class Client:
         agent: str = "",
         since: datetime | timedelta | None = None,
         until: datetime | timedelta | None = None,
+        tags: Mapping[str, str] | None = None,
         errors: bool = False,
+        values: bool = False,
     ) -> AsyncGenerator[RunInfo]:
-        """Yield the runs of workflows, the newest first, without their arguments and results.
+        """Yield the runs of workflows, the newest first.
 
         Example:
             async for run in client.runs(status="failed", since=timedelta(hours=1)):
@@ -691,10 +693,12 @@ class Client:
             prefix, agent: only those of the agents whose names begin with this, or of the agent with this name.
             since, until: only the runs that ended in this period, and the open runs that were created in it. A
                 `timedelta` counts back from now. The period includes `since` and excludes `until`.
+            tags: only the runs that have all of these, as in `{"customer": "acme"}`.
             errors: also read `RunInfo.error` for the runs that have failed.
+            values: also read the `arguments` of each run, and its `result` or `error`.
         """
         name = workflow if isinstance(workflow, str) else workflow.name
-        return self._workflows.runs(prefix, agent, name, status, since, until, errors=errors)
+        return self._workflows.runs(prefix, agent, name, status, since, until, errors=errors, tags=tags, values=values)
 
     async def check_runs(
         self,
@@ -965,6 +969,8 @@ class Client:
         name, arguments = stored_call(workflow, args, kwargs)
         request = start_request(ref, name, None, None, None, "queue" if resume else "interrupt")
         request.continues = resume
+        if workflow.tagging:
+            workflow.tagging.add_to(request)
         if resume:
             await check_no_plain_run(workflow_log(self._workflows, ref.agent), workflow.function, args, kwargs)
         return await run_here(self._workflows, workflow_log, workflow, request, arguments, ttl_s, blocking)

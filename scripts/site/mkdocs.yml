@@ -47,6 +47,7 @@ nav:
   - How-to:
       - how-to/chat.md
       - how-to/budgets.md
+      - how-to/tags.md
       - how-to/trials.md
       - how-to/approvals.md
       - how-to/team.md

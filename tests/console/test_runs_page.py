@@ -59,6 +59,20 @@ def test_the_page_opens_with_what_the_agent_does_why_it_waits_and_what_it_cost(t
     expect(run).to_contain_text("run turn-1")
 
 
+def test_a_tag_of_a_run_leads_to_all_runs_that_have_it(tab, client):
+    for name, customer in (("first", "Acme's Inc"), ("second", "Acme's Inc"), ("other", "Initech")):
+        client.agent(name).start(tallystick.workflow_named("later", tags={"customer": customer}, priority=2))
+    page = tab.open(agent_path(client.namespace, "first"))
+    expect(region(page, "Run")).to_contain_text("priority 2")
+    region(page, "Run").get_by_role("link", name="customer=Acme's Inc").click()
+    agents = region(page, "Matching runs").get_by_role("link").filter(has_not_text="=")
+    expect(agents).to_have_text(["second", "first"])
+    page.get_by_label("Tags").fill("customer=Initech")
+    expect(agents).to_have_text(["other"])
+    page.get_by_label("Tags").fill("customer")
+    expect(region(page, "Matching runs")).to_contain_text("Write each tag once")
+
+
 @tallystick.step(attempts=1)
 def check(message, is_broken):
     if is_broken:

@@ -620,9 +620,11 @@ class SyncClient:
         agent: str = "",
         since: datetime | timedelta | None = None,
         until: datetime | timedelta | None = None,
+        tags: Mapping[str, str] | None = None,
         errors: bool = False,
+        values: bool = False,
     ) -> SyncIterator[RunInfo]:
-        """Yield the runs of workflows, the newest first, without their arguments and results.
+        """Yield the runs of workflows, the newest first.
 
         Example:
             for run in client.runs(status="failed", since=timedelta(hours=1)):
@@ -634,12 +636,22 @@ class SyncClient:
             prefix, agent: only those of the agents whose names begin with this, or of the agent with this name.
             since, until: only the runs that ended in this period, and the open runs that were created in it. A
                 `timedelta` counts back from now. The period includes `since` and excludes `until`.
+            tags: only the runs that have all of these, as in `{"customer": "acme"}`.
             errors: also read `RunInfo.error` for the runs that have failed.
+            values: also read the `arguments` of each run, and its `result` or `error`.
         """
         return SyncIterator(
             self._portal,
             self._inner.runs(
-                status=status, workflow=workflow, prefix=prefix, agent=agent, since=since, until=until, errors=errors
+                status=status,
+                workflow=workflow,
+                prefix=prefix,
+                agent=agent,
+                since=since,
+                until=until,
+                tags=tags,
+                errors=errors,
+                values=values,
             ),
         )
 
@@ -2186,7 +2198,8 @@ class SyncAgent:
             print(run.result())
 
         Args:
-            workflow: The workflow, or its name if this program doesn't import it.
+            workflow: The workflow, or its name if this program doesn't import it. To give the run tags or a
+                priority, use `Workflow.with_options` or `tallystick.workflow_named`.
             args, kwargs: The arguments for the workflow. They must be JSON, or values that Pydantic converts to JSON.
             id: An idempotency key for the run. Starting the same id again returns the same run, for as long as the
                 store keeps that run. By default, each call makes a new id.

@@ -8,9 +8,9 @@ from tallystick.errors import Invalid, Reason
 def other_options(agent: str, run_id: str) -> Invalid:
     """Return the error for a start that has the id of a run, but not its options."""
     return Invalid(
-        f"agent {agent!r} already has a run {run_id!r} with another `at`, `timeout`, `if_busy` or budget. To repeat a "
-        "start, pass the same options, and a delay as a timedelta. To move a run, cancel it and start one with another "
-        'id, or pass a new id and if_busy="replace"',
+        f"agent {agent!r} already has a run {run_id!r} with another `at`, `timeout`, `if_busy`, budget, tags or "
+        "priority. To repeat a start, pass the same options, and a delay as a timedelta. To move a run, cancel it and "
+        'start one with another id, or pass a new id and if_busy="replace"',
         reason=Reason.KEY_REUSED,
         metadata={"run": run_id, "field": "options"},
     )

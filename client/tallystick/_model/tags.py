@@ -17,15 +17,15 @@ HIGHEST_PRIORITY: Final = 100
 """The highest priority of a run. The lowest is 0."""
 
 
-def tag_texts(tags: Mapping[str, str] | None) -> list[str]:
-    """Return a caller's tags as sorted texts, or raise `Invalid`."""
+def tag_texts(tags: Mapping[str, str] | None, inherited: Sequence[str] = ()) -> tuple[str, ...]:
+    """Return a caller's tags as sorted texts, with the inherited ones of other names. Raises `Invalid`."""
     if tags is None:
-        return []
+        return tuple(inherited)
     if not isinstance(tags, Mapping) or not all(isinstance(each, str) for pair in tags.items() for each in pair):
         raise _invalid('tags must be a dict of strings, such as {"customer": "acme"}; convert numbers with str()')
     if any("=" in name for name in tags):
         raise _invalid("the name of a tag can't contain '='")
-    texts = sorted("=".join(pair) for pair in tags.items())
+    texts = tuple(sorted("=".join(pair) for pair in {**tags_of(inherited), **tags}.items()))
     check_tags(texts)
     return texts
 

@@ -107,6 +107,7 @@ from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.results import results
 from tallystick.workflows.run_claims import RunClaim, claim
 from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
+from tallystick.workflows.tagging import tagging_of
 from tallystick.workflows.value_waits import WaitTarget, wait_for
 from tallystick.workflows.values import ScheduleInfo
 
@@ -1392,7 +1393,8 @@ class Agent:
             print(await run.result())
 
         Args:
-            workflow: The workflow, or its name if this program doesn't import it.
+            workflow: The workflow, or its name if this program doesn't import it. To give the run tags or a
+                priority, use `Workflow.with_options` or `tallystick.workflow_named`.
             args, kwargs: The arguments for the workflow. They must be JSON, or values that Pydantic converts to JSON.
             id: An idempotency key for the run. Starting the same id again returns the same run, for as long as the
                 store keeps that run. By default, each call makes a new id.
@@ -1414,8 +1416,10 @@ class Agent:
             Undecided: The run may have been stored. Repeat the call with `id=error.metadata["idempotency_key"]`.
         """
         name, arguments = stored_call(workflow, args, kwargs)
-        is_own = not isinstance(workflow, str) and workflow is not workflow.declared
+        is_own = not isinstance(workflow, str) and workflow.has_own_budget
         request = start_request(self._ref, name, id, at, timeout, if_busy, budget_of(workflow), is_own_budget=is_own)
+        if tagging := tagging_of(workflow):
+            tagging.add_to(request)
         agent, run_id = await handle.start(self._workflows, request, arguments)
         return RunHandle(self._workflows, agent, run_id, None if isinstance(workflow, str) else workflow.types)
 

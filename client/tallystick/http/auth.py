@@ -23,6 +23,7 @@ from tallystick.http.need import Allow, Need, Reads
 from tallystick.http.store import Store
 from tallystick.runs.questions import Question, is_asked_by_tallystick
 from tallystick.workflows.store import IfBusy
+from tallystick.workflows.tagging import Tagging
 
 COOKIE: Final = "tallystick"
 
@@ -56,6 +57,10 @@ class Auth:
     def budget_text(self, _workflow: str, /) -> bytes:
         """Return the budget for a new run, which is empty if its worker decides."""
         return b""
+
+    def tagging(self, _workflow: str, /) -> Tagging:
+        """Return the tags and the priority that the application gives to a new run."""
+        return Tagging()
 
     async def start(self, _request: Request, _agent: str, _run_id: str | None, if_busy: IfBusy, start: Start, /) -> str:
         """Make a start that has been admitted, and return the id of its run."""

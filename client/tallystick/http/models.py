@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tallystick._model.json import dumps
+from tallystick._model.tags import HIGHEST_PRIORITY
 from tallystick.errors import Invalid, Reason
 from tallystick.http.limits import MESSAGE_BYTES, OPERATIONS
 from tallystick.workflows.values import RunStatus
@@ -80,6 +81,8 @@ class NewRun(_Body):
     delay_s: Seconds | None = None
     timeout_s: Seconds | None = None
     if_busy: Literal["queue", "reject", "interrupt", "replace"] = "queue"
+    tags: Annotated[dict[str, str] | None, Field(description="Up to 16 names and values to find it by.")] = None
+    priority: Annotated[int | None, Field(ge=0, le=HIGHEST_PRIORITY, description="The highest goes first.")] = None
 
 
 class NewMessage(_Body):
@@ -225,6 +228,8 @@ class RunSummary(RunName):
     usage: dict[str, float]
     divergence: Divergence | None
     resolve_commands: list[str]
+    tags: dict[str, str]
+    priority: int
 
 
 class Run(RunSummary):
@@ -312,7 +317,7 @@ class CheckpointPage(TypedDict):
 class RunPage(TypedDict):
     """A page of runs. With a filter, it can be empty although more pages follow."""
 
-    items: list[RunSummary]
+    items: list[Run | RunSummary]
     next_cursor: NextCursor
 
 

@@ -10,6 +10,7 @@ from uuid import UUID
 from tallystick._model.names import quote
 from tallystick._util.signatures import signature
 from tallystick.http import limits
+from tallystick.workflows.tagging import Tagging, tagging_of
 
 if TYPE_CHECKING:
     from tallystick._model.json import JSON
@@ -37,8 +38,8 @@ class Policy:
             None or "", the request is refused with 401. It may be `async`.
         agents: The prefix of a user's agents. `{user}` stands for her encoded id, and has a slash on each side.
         start: The workflows that she may start and retry, each with the parameters that she may set. If you give a
-            workflow by its name, she has to pass its arguments by name too. A budget from `with_options` applies to
-            each of her runs.
+            workflow by its name, she has to pass its arguments by name too. A budget, tags and a priority from
+            `with_options` apply to each of her runs. She can't set these herself, and sees none of them.
         cancel: The workflows whose runs she may cancel or interrupt.
         answer: Gets the request and a `Question` of one of her agents, and returns True if she may see and answer it.
             It may be `async`. She never gets a question that Tallystick itself asks. She can approve or reject a
@@ -83,8 +84,9 @@ class Policy:
         self.user, self.agents, self.answer, self.send, self.max_open_runs = user, agents, answer, send, max_open_runs
         self.start = {_name_of(workflow): frozenset(names) for workflow, names in start.items()}
         # A declared budget comes from the worker, so that deploying the worker is enough to change it.
-        changed = [each for each in start if not isinstance(each, str) and each is not each.declared]
+        changed = [each for each in start if not isinstance(each, str) and each.has_own_budget]
         self.budget_texts: dict[str, bytes] = {each.name: each.budget_text for each in changed}
+        self.taggings = {_name_of(each): tagging_of(each) or Tagging() for each in start}
         self.cancel = frozenset(map(_name_of, cancel))
         self._positional = {_name_of(workflow): _positional(workflow, names) for workflow, names in start.items()}
 

@@ -24,6 +24,7 @@ from tallystick.http.store import OpenRun, Store
 from tallystick.runs.questions import Question, is_asked_by_tallystick
 from tallystick.runs.retries.failures import STEP_AFTER, call_after
 from tallystick.workflows.store import IfBusy
+from tallystick.workflows.tagging import Tagging
 from tallystick.workflows.values import STATUSES, RunStatus
 
 _OF_RUN: Final = ("agent", "id", "workflow", "status", "created", "due", "started", "ended", "wants_message")
@@ -38,7 +39,7 @@ _SHOWN: Final[Mapping[Reads, tuple[str, ...]]] = {
 """What users may read, and the members that they get. A new route or member stays hidden until it is added here."""
 
 _EMPTY: Final[Record] = (
-    {"detail": "", "recoveries": 0, "usage": {}}
+    {"detail": "", "recoveries": 0, "usage": {}, "tags": {}, "priority": 0}
     | dict.fromkeys(("warnings", "versions", "questions", "resolve_commands"), ())
     | dict.fromkeys(("checkpoint", "parent", "arguments", "result", "error", "divergence"))
 )
@@ -71,6 +72,7 @@ class PolicyAuth(Auth):
         if need.action == "read":
             _require(f"read the {need.reads}", need.reads in _SHOWN)
             _require("read other branches", need.branch in ("", MAIN))
+            _require("select runs by their tags", not need.tags)
         else:
             await self._check_change(request, need)
 
@@ -84,7 +86,7 @@ class PolicyAuth(Auth):
                 _require("start this workflow", need.workflow in policy.start)
                 may_pass = policy.may_start(need.workflow, body)
                 _require("pass these arguments. Those that it lists must be passed by name", may_pass)
-                for option in ("at", "delay_s", "timeout_s"):  # A timeout is a way to cancel.
+                for option in ("at", "delay_s", "timeout_s", "tags", "priority"):  # A timeout is a way to cancel.
                     _require(f"set {option}", body.get(option) is None)
             case "retry":
                 pass  # `retry` checks the run, since it must retry the same failure that it has checked.
@@ -127,6 +129,10 @@ class PolicyAuth(Auth):
     def budget_text(self, workflow: str) -> bytes:
         """Return the budget that the policy gives to a workflow."""
         return self._policy.budget_texts.get(workflow, b"")
+
+    def tagging(self, workflow: str) -> Tagging:
+        """Return the tags and the priority that the policy gives to a workflow."""
+        return self._policy.taggings[workflow]
 
     async def start(self, request: Request, agent: str, run_id: str | None, if_busy: IfBusy, start: Start) -> str:
         """Start a run within the user's limit.

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from collections.abc import AsyncGenerator
+from copy import replace
 from typing import Annotated, Literal
 from urllib.parse import quote
 
@@ -13,6 +14,7 @@ from starlette.responses import Response
 from tallystick._model import json_records
 from tallystick._model.json import JSON
 from tallystick._model.question_names import is_hold
+from tallystick._model.tags import parse_tags
 from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
 from tallystick.http import limits, models
@@ -36,6 +38,7 @@ from tallystick.http.store import Store
 from tallystick.runs.questions import Question
 from tallystick.v1 import common_pb2
 from tallystick.workflows.store import IfBusy, start_request
+from tallystick.workflows.tagging import Tagging
 
 router = APIRouter(route_class=StrictRoute)
 
@@ -54,6 +57,11 @@ async def start_run(
     store = await admit(request, Need("start", agent, workflow=body.workflow, body=text))
     if body.if_busy == "replace":
         await auth_of(request).check(request, Need("cancel", agent, run_workflow=body.workflow))
+    tagging = Tagging().changed(body.tags, body.priority)
+    if body.tags:
+        await auth_of(request).check(request, Need("tag", agent, workflow=body.workflow, tags=body.tags))
+    if body.priority:
+        await auth_of(request).check(request, Need("prioritize", agent, workflow=body.workflow, priority=body.priority))
     if reserved := _OPTIONS_OF_START & body.kwargs.keys():
         raise Invalid(f"no workflow has a parameter named {min(reserved)}", metadata={"field": "kwargs"})
     if body.at is not None and body.delay_s is not None:
@@ -64,6 +72,8 @@ async def start_run(
     async def start(if_busy: IfBusy) -> str:
         budget = auth_of(request).budget_text(body.workflow)
         options = start_request(ref, body.workflow, run_id, at, body.timeout_s, if_busy, budget)
+        tagging.add_to(options)
+        auth_of(request).tagging(body.workflow).add_to(options, is_own=False)  # A deploy may change these.
         is_large = len(text) > limits.SMALL_BODY_BYTES
         return await store.start(options, body.args, body.kwargs, _trace_of(request), is_large=is_large)
 
@@ -87,6 +97,9 @@ async def list_runs(
     prefix: str | None = None,
     workflow: str = "",
     status: Annotated[list[_Status] | None, Query()] = None,
+    tag: Annotated[list[str] | None, Query(description="Only runs with this tag, as in customer=acme.")] = None,
+    *,
+    values: Annotated[bool, Query(description="Add the arguments, and the result or the error.")] = False,
     cursor: Cursor = "",
     limit: Limit = 100,
 ) -> Response:
@@ -95,10 +108,15 @@ async def list_runs(
     `status=held` selects the runs whose history the code doesn't repeat. Their own `status` is `waiting`. A page can
     be short or empty, so continue until `next_cursor` is null.
     """
-    need = agent_or_prefix("runs", agent, prefix)
+    need = replace(agent_or_prefix("runs", agent, prefix), tags=parse_tags(tag or ()))
     store = await admit(request, need)
-    runs, below = await store.runs(need.agent, need.prefix, workflow, status or (), number_in(cursor), limit)
-    items = [auth_of(request).redacted("runs", json_records.run(run)) for run in runs]
+    if values:
+        await auth_of(request).check(request, need := replace(need, reads="run"))
+    runs, below = await store.runs(
+        need.agent, need.prefix, workflow, status or (), number_in(cursor), limit, tags=tag or (), values=values
+    )
+    record = json_records.whole_run if values else json_records.run
+    items = [auth_of(request).redacted(need.reads, record(run)) for run in runs]
     return answer({"items": items, "next_cursor": str(below) if below else None})
 
 

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from tallystick._client import Client
-from tallystick._model.json import JSON, check_text
+from tallystick._model.json import JSON, check_text, decode
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
 from tallystick.http.read_queue import ReadQueue
 from tallystick.http.watches import Watches
+from tallystick.runs.large_results import payload_reference
 from tallystick.runs.questions import Question, Questions
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.arguments import Input, without_details
@@ -138,7 +140,16 @@ class Store:
         return await self._questions.get(agent, question_id)
 
     async def runs(
-        self, agent: str, prefix: str, workflow: str, statuses: Collection[str], below: int, limit: int
+        self,
+        agent: str,
+        prefix: str,
+        workflow: str,
+        statuses: Collection[str],
+        below: int,
+        limit: int,
+        *,
+        tags: Sequence[str],
+        values: bool,
     ) -> tuple[list[RunInfo], int]:
         """Return one page of `Client.runs`, and the `below` of the next page or 0."""
         check_text(agent=agent, prefix=prefix, workflow=workflow)
@@ -150,12 +161,21 @@ class Store:
             statuses=status_numbers(statuses),
             below=below,
             limit=limits.PAGE_ITEMS if "held" in statuses else limit,  # Few of the waiting runs are held.
+            tags=tags,
+            with_values=values,
         )
-        page = await self._workflows.read(lambda stub: stub.ListRuns, request)
+        page = await self._workflows.page(request)
         runs = [run for run in page.runs if has_status(run, statuses)]
         below = runs[limit - 1].number if len(runs) > limit else page.next_below
-        listed = [run_info(run, page.now_unix_ms, is_paused=page.is_paused) for run in runs[:limit]]
-        return [await self._workflows.with_hold(each, is_paused=page.is_paused) for each in listed], below
+        listed, left_bytes = list[RunInfo](), limits.BODY_BYTES
+        for run in runs[:limit]:
+            info = run_info(run, page.now_unix_ms, is_paused=page.is_paused)
+            info = await self._workflows.with_hold(info, is_paused=page.is_paused)
+            listed.append(await self.run_reads.run(partial(self._workflows.with_values, info, run)) if values else info)
+            payloads = [payload_reference(decode(text)) for text in (run.arguments, run.result) if text]
+            if (left_bytes := left_bytes - sum(each.size_bytes for each in payloads if each)) < 0:
+                return listed, run.number
+        return listed, below
 
     async def until_ended(self, run: RunHandle[Any]) -> None:
         """Wait for the end of a run. Unlike `result`, this does not raise the run's own error."""

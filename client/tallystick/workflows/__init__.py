@@ -29,4 +29,5 @@ claims runs. `execution.py` executes each, with the steps of `tallystick.runs`, 
     output.py            stores what `emit.py` gets
 
 `check.py` replays open runs before a deploy. `values.py` and `current_run.py` have what programs learn about runs.
+`tagging.py` has the tags and the priority that a start gives to its run.
 """

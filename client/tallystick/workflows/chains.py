@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.workflows.decorator import Workflow, stored_call
+from tallystick.workflows.tagging import tagging_of
 
 
 class Continued(BaseException):
@@ -21,9 +22,9 @@ class Continued(BaseException):
     def __init__(
         self, workflow: Workflow[Any] | str, args: Sequence[object], kwargs: Mapping[str, object], trace: JSON
     ) -> None:
-        if isinstance(workflow, Workflow) and workflow is not workflow.declared:
+        if tagging_of(workflow) or (isinstance(workflow, Workflow) and workflow is not workflow.declared):
             raise Invalid(
-                "agent.continue_as takes a workflow without with_options, since a chain keeps the options of its start",
+                "agent.continue_as takes a workflow without options, since a chain keeps the options of its start",
                 metadata={"field": "workflow"},
             )
         self.workflow = workflow

@@ -23,11 +23,17 @@ from tallystick.runs.json_conversion import Types, held_if_old
 from tallystick.runs.step_function import is_async, is_generator
 from tallystick.workflows.arguments import Arguments, Input, read_arguments
 from tallystick.workflows.budgets import budget_text
+from tallystick.workflows.tagging import Tagging
 
 MAX_RECOVERIES: Final = 10
 """Default number of times that a run may lose its worker without completing a step in between."""
 
 _OPTIONS_OF_START: Final = frozenset({"id", "at", "timeout", "if_busy"})
+_MISTAKEN_KEYWORDS: Final = {
+    "timeout_s": "The time limit of a run is `timeout`",
+    "tags": "A run gets its tags from the workflow's with_options, or from tallystick.workflow_named",
+    "priority": "A run gets its priority from the workflow's with_options, or from tallystick.workflow_named",
+}
 _PLANS: Final = 32
 """A workflow keeps the plans for this many ways to pass its arguments."""
 
@@ -74,6 +80,8 @@ class Workflow[ResultT]:
         name: the name under which its runs are stored.
     """
 
+    has_own_budget = False
+    tagging: Tagging | None = None
     _result: ResultT  # Only type checkers read it, through `Startable`.
 
     def __init__(
@@ -107,20 +115,33 @@ class Workflow[ResultT]:
             )
         return self.function(*args, **kwargs)
 
-    def with_options(self, *, budget: Mapping[str, float]) -> Self:
-        """Return this workflow with another budget, to pass to `Agent.start`, `Agent.run` or `Agent.schedule`.
+    def with_options(
+        self,
+        *,
+        budget: Mapping[str, float] | None = None,
+        tags: Mapping[str, str] | None = None,
+        priority: int | None = None,
+    ) -> Self:
+        """Return this workflow with options for its runs, to pass to `Agent.start`, `Agent.run` or `Agent.schedule`.
 
         Example:
             await agent.start(report.with_options(budget={"dollars": 20}), "acme")
+            await agent.start(report.with_options(tags={"customer": "acme"}, priority=10), "acme")
 
         Args:
             budget: Replaces the whole budget that `tallystick.workflow` has declared. Pass `{}` for none.
+            tags: Up to 16 names and values, by which `Client.runs` finds the run. Each is printable text of at most 200
+                bytes, and a name has no "=". A child also gets the tags of its parent, unless it has another value.
+            priority: From 0 to 100. Runs with a higher one get workers and the permits of limits first, but every tenth
+                turn goes to the run that has waited longest. The default is that of the parent, or else 0.
 
         Raises:
-            Invalid: An amount is not a finite number above 0.
+            Invalid: An amount is not a finite number above 0, or a tag or the priority is not valid.
         """
         changed = copy.copy(self)
-        changed.budget_text = budget_text(budget) or self.budget_text
+        if budget is not None:
+            changed.budget_text, changed.has_own_budget = budget_text(budget), True
+        changed.tagging = (self.tagging or Tagging()).changed(tags, priority)
         return changed
 
     def check_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
@@ -182,7 +203,8 @@ class Workflow[ResultT]:
 
     def _plan_for(self, args: Sequence[object], kwargs: Mapping[str, object]) -> _Plan:
         if (plan := self._plan(len(args), *kwargs)).problem:
-            hint = ". The time limit of a run is `timeout`" if "'timeout_s'" in plan.problem else ""
+            unknown = [name for name in _MISTAKEN_KEYWORDS if name in kwargs and name not in self._signature.parameters]
+            hint = "".join(f". {_MISTAKEN_KEYWORDS[name]}" for name in unknown if f"'{name}'" in plan.problem)
             raise TypeError(f"workflow {self.name}: {plan.problem}{hint}")
         return plan
 
@@ -361,7 +383,7 @@ def stored_call(
         named.check_arguments(args, kwargs)
     elif not isinstance(named, str):
         raise Invalid("this needs a workflow or its name: decorate the function with @tallystick.workflow")
-    name = named if isinstance(named, str) else named.name
+    name = str.__str__(named) if isinstance(named, str) else named.name  # It may be a `TaggedName`.
     check_text(workflow=name)
     try:
         arguments = Arguments.of(args, kwargs, None if isinstance(named, str) else named.types)

@@ -30,7 +30,7 @@ from tallystick.runs.refusals import refuse
 from tallystick.runs.run import recorded
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import common_pb2, permit_pb2, workflow_pb2
-from tallystick.workflows.arguments import Arguments, without_details
+from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.budgets import budget_warnings
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Execution, check_no_budget, current_execution
@@ -38,6 +38,7 @@ from tallystick.workflows.hold_question import HoldQuestion
 from tallystick.workflows.run_calls import RunCall, call_to_repeat, read_calls
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
+from tallystick.workflows.tagging import tagging_of
 from tallystick.workflows.values import (
     STATUSES,
     TRIAL,
@@ -132,16 +133,9 @@ class RunHandle[ResultT]:
         unreported = [with_code(each, WarningCode.BUDGET_UNREPORTED) for each in budget_warnings(run)]
         info = replace(info, warnings=(*await self._store.warnings(run), *unreported))
         info = replace(info, versions=await self._store.versions(run))
-        info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
-        if run.workflow.startswith(TRIAL):
-            given = cast("dict[str, Any]", info.arguments)["kwargs"]
-            given.pop("case", None)
-            info = replace(info, origin=RunName(*given.pop("origin", ("", ""))), origin_call=given.pop("call", ""))
         if info.status is RunStatus.WAITING and (held := await self._first_held(run)):
-            return replace(info, detail=f"{info.detail}; run {held.id} of agent {held.agent} is held")
-        if info.status is RunStatus.FAILED:
-            return replace(info, error=await self._store.error_text(run))
-        return replace(info, result=await self._store.load(run.result)) if info.status is RunStatus.DONE else info
+            info = replace(info, detail=f"{info.detail}; run {held.id} of agent {held.agent} is held")
+        return await self._store.with_values(info, run)
 
     async def calls(self) -> list[RunCall]:
         """Return the calls that the run has made so far, in order. The calls inside a step follow that step.
@@ -629,8 +623,10 @@ async def schedule(
             agent=ref, name=name, workflow=workflow, arguments=text, cron=cron, timezone=timezone, actor=store.actor
         )
         # A declared budget comes with each claim, so a deploy can change it.
-        if not isinstance(named, str) and named.budget_text and named is not named.declared:
+        if not isinstance(named, str) and named.has_own_budget:
             request.budget = named.budget_text
+        if tagging := tagging_of(named):
+            tagging.add_to(request)
         request.key = store.calls.runtime.new_key()
         if trace := store.calls.trace_of_start():
             request.trace = store.values.text(trace)

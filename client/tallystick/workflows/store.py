@@ -6,10 +6,11 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from copy import replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
 from tallystick._model.digests import digest_of
@@ -19,6 +20,7 @@ from tallystick._model.question_names import is_hold
 from tallystick._model.run_errors import other_options
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
+from tallystick._model.tags import tag_texts
 from tallystick._rpc.call_limits import RUNS_READ
 from tallystick._rpc.calls import Answer
 from tallystick._rpc.for_run import for_run
@@ -43,9 +45,12 @@ from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments, classes_of, without_details
 from tallystick.workflows.hold_question import HoldQuestion
+from tallystick.workflows.tagging import send_tagged
 from tallystick.workflows.values import (
     STATUSES,
+    TRIAL,
     RunInfo,
+    RunName,
     RunStatus,
     ScheduleInfo,
     WorkerInfo,
@@ -122,6 +127,12 @@ class WorkflowStore:
         """Send a write that is safe to repeat."""
         if isinstance(request, _FOR_RUN):
             request.for_run = for_run(self.calls, self.namespace)
+            if (
+                not isinstance(request, workflow_pb2.SendMessageRequest)
+                and request.tagged.workflow
+                and request.workflow
+            ):
+                return await send_tagged(partial(self.write, method, key=key), request)
         answer = await self.calls.write(lambda node: method(node.workflows), request, key=key, timeout_s=None)
         self.calls.session.saw_header(answer.header)
         return answer
@@ -322,6 +333,19 @@ class WorkflowStore:
                 return replace(info, detail=await self._why_delayed(run) or info.detail)
         return info
 
+    async def with_values(self, info: RunInfo, run: workflow_pb2.RunInfo) -> RunInfo:
+        """Add the arguments of a run, and its result or error."""
+        if not run.arguments:  # A node of 0.4.0 has listed it.
+            run = (await self.get(run.agent, run.id)).run
+        info = replace(info, arguments=without_details(await self.load(run.arguments)))
+        if run.workflow.startswith(TRIAL):
+            given = cast("dict[str, Any]", info.arguments)["kwargs"]
+            given.pop("case", None)
+            info = replace(info, origin=RunName(*given.pop("origin", ("", ""))), origin_call=given.pop("call", ""))
+        if info.status is RunStatus.FAILED is STATUSES[run.status]:
+            return replace(info, error=await self.error_text(run))
+        return replace(info, result=await self.load(run.result)) if info.status is RunStatus.DONE else info
+
     async def with_hold(self, info: RunInfo, *, is_paused: bool) -> RunInfo:
         """Add what the question of its hold says to a run, if it is held."""
         if info.is_held:
@@ -419,15 +443,20 @@ class WorkflowStore:
         until: datetime | timedelta | None = None,
         *,
         errors: bool = False,
+        tags: Mapping[str, str] | None = None,
+        values: bool = False,
     ) -> AsyncGenerator[RunInfo]:
         """Yield runs, the newest first. See `Client.runs`."""
         wanted = _status_names(status)
-        async with aclosing(self.pages(prefix, agent, workflow, wanted, since, until)) as pages:
+        async with aclosing(
+            self.pages(prefix, agent, workflow, wanted, since, until, tags=tags, values=values)
+        ) as pages:
             async for page in pages:
-                texts = await self.error_texts(page.runs) if errors else {}
+                texts = await self.error_texts(page.runs) if errors and not values else {}
                 for run in page.runs:
                     if has_status(run, wanted):
                         info = await self.info(run, page.now_unix_ms, is_paused=page.is_paused)
+                        info = await self.with_values(info, run) if values else info
                         yield replace(info, error=texts[run.number]) if run.number in texts else info
 
     async def error_texts(self, runs: Iterable[workflow_pb2.RunInfo]) -> dict[int, str]:
@@ -451,6 +480,8 @@ class WorkflowStore:
         until: datetime | timedelta | None = None,
         *,
         below: int = 0,
+        tags: Mapping[str, str] | None = None,
+        values: bool = False,
     ) -> AsyncGenerator[workflow_pb2.ListRunsResponse]:
         check_text(prefix=prefix, agent=agent, workflow=workflow)
         request = workflow_pb2.ListRunsRequest(
@@ -461,9 +492,11 @@ class WorkflowStore:
             statuses=status_numbers(status),
             below=below,
             limit=_PAGE,
+            tags=tag_texts(tags),
+            with_values=values,
         )
         while True:
-            page = await self.read(lambda stub: stub.ListRuns, request)
+            page = await self.page(request)
             if request.below == below:  # A `timedelta` counts back from cluster time, which only this answer tells.
                 request.since_unix_ms = _past_unix_ms("since", since, page.now_unix_ms)
                 request.until_unix_ms = _past_unix_ms("until", until, page.now_unix_ms)
@@ -475,6 +508,13 @@ class WorkflowStore:
             if not page.next_below:
                 return
             request.below = page.next_below
+
+    async def page(self, request: workflow_pb2.ListRunsRequest) -> workflow_pb2.ListRunsResponse:
+        page = await self.read(lambda stub: stub.ListRuns, request)
+        if request.tags and page.runs and not page.runs[0].tags:  # A node of 0.4.0 ignores the filter, and has no tags.
+            page.ClearField("runs")
+            page.next_below = 0
+        return page
 
     async def workers(self) -> list[WorkerInfo]:
         request = workflow_pb2.ListWorkersRequest(namespace=self.namespace)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, cast
 
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.question_names import is_hold
+from tallystick._model.tags import tags_of
 from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.v1 import workflow_pb2
 
@@ -103,7 +104,8 @@ class RunInfo:
         versions: the labels of the workers that have executed it, in order. `Client.runs` leaves them out.
         usage: the sums of `tallystick.usage`, with those of its children.
         steps_prefix: the prefix of its steps, for `Steps.list`.
-        arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
+        arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` has the arguments, the result and the error only
+            with `values=True`.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
         warnings: say where a cleanup may have been skipped, why a long wait has kept its worker, or which figures of
@@ -111,6 +113,7 @@ class RunInfo:
             unless a release before 0.5.0 has stored it. `Client.runs` leaves them out.
         origin, origin_call: for a trial of `RunHandle.fork`, its original and the id of the chosen call; otherwise
             None and "". `Client.runs` leaves them out.
+        tags, priority: those that it was started with or has inherited; see `Workflow.with_options`.
         divergence: how the code differs from the history of a run that is held; otherwise None.
         resolve_commands: the command lines that decide about that hold, one for each decision that it offers.
     """
@@ -145,6 +148,8 @@ class RunInfo:
     versions: tuple[str, ...] = ()
     origin: RunName | None = None
     origin_call: str = ""
+    tags: dict[str, str] = field(default_factory=dict)
+    priority: int = 0
     continuations: int = 0
 
     @property
@@ -230,6 +235,8 @@ class ScheduleInfo:
     timezone: str
     due: datetime
     last_run: str
+    tags: dict[str, str] = field(default_factory=dict)
+    priority: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,13 +318,16 @@ def run_info(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) ->
         continuations=run.link.number,
         usage=cast("dict[str, float]", decode(run.usage)),
         steps_prefix=f"{steps_name(run.token)}:",
+        tags=tags_of(run.tags),
+        priority=run.priority,
     )
 
 
 def schedule_info(schedule: workflow_pb2.ScheduleInfo) -> ScheduleInfo:
     """Convert a schedule."""
     names = schedule.agent, schedule.name, schedule.workflow
-    return ScheduleInfo(*names, schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms), schedule.last_run)
+    times = schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms)
+    return ScheduleInfo(*names, *times, schedule.last_run, tags=tags_of(schedule.tags), priority=schedule.priority)
 
 
 def worker_info(worker: workflow_pb2.WorkerInfo) -> WorkerInfo:

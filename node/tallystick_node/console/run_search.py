@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
@@ -10,7 +11,8 @@ from copy import replace
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from tallystick import Client, RunInfo, RunStatus
+from tallystick import Client, Invalid, RunInfo, RunStatus
+from tallystick._model.tags import parse_tags
 from tallystick.v1 import workflow_pb2
 from tallystick_node.console import limits
 from tallystick_node.console.rights import narrowed
@@ -36,6 +38,7 @@ class Filters(NamedTuple):
     prefix: str = ""
     error: str = ""
     group: str = ""
+    tags: str = ""
 
 
 class RunSearch:
@@ -63,7 +66,9 @@ class RunSearch:
         statuses = ("queued", "waiting") if status == _READY else status
         period, pages_left = (parse_time(filters.since), parse_time(filters.until)), limits.RUN_PAGES
         async with aclosing(
-            self._store.pages(*prefix_and_agent(pattern), filters.workflow, statuses, *period)
+            self._store.pages(
+                *prefix_and_agent(pattern), filters.workflow, statuses, *period, tags=read_tags(filters.tags)
+            )
         ) as pages:
             async for page in pages:
                 await self._read_errors(page.runs, known)
@@ -92,6 +97,19 @@ def parse_time(text: str) -> datetime | timedelta | None:
     if text and parsed is None:
         raise ValueError(f'"{text}" is not a time. Write an age such as 1h30m, or 14:00, or 2026-01-31 14:00.')
     return parsed
+
+
+def read_tags(text: str) -> dict[str, str]:
+    """Parse tags that are separated and quoted as in a shell. Raises `ValueError` for any other text."""
+    try:
+        return parse_tags(shlex.split(text))
+    except Invalid, ValueError:
+        raise ValueError('Write each tag once, as in plan=pro customer="Acme Inc".') from None
+
+
+def tag_text(name: str, value: str) -> str:
+    """Return a tag as `read_tags` takes it."""
+    return f"{shlex.quote(name)}={shlex.quote(value)}"
 
 
 def kind_of(error: str) -> str:

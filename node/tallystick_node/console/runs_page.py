@@ -12,7 +12,15 @@ from tallystick import RunInfo
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.actions import retry_button
 from tallystick_node.console.rights import narrowed
-from tallystick_node.console.run_search import STATUSES, Filters, RunSearch, failure_groups, parse_time
+from tallystick_node.console.run_search import (
+    STATUSES,
+    Filters,
+    RunSearch,
+    failure_groups,
+    parse_time,
+    read_tags,
+    tag_text,
+)
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import KeyedRows, card, link, muted, paged_rows, status_tag, text, title
 from tallystick_node.console.workflows import Listing, status_of
@@ -23,6 +31,7 @@ _FIELDS: Final = {
     "workflow": ("Workflow", "any"),
     "agent": ("Agent", "any"),
     "prefix": ("Agent begins with", "anything"),
+    "tags": ("Tags", "e.g. customer=acme"),
     "error": ("Error contains", "anything"),
     "group": ("Error group", "any"),
 }
@@ -42,7 +51,7 @@ class RunsPage:
             for name, (label, hint) in _FIELDS.items():
                 fields[name] = ui.input(label, placeholder=hint, value=view.query.get(name, "")).props("debounce=400")
         for name, field in fields.items():
-            field.props("dense outlined stack-label maxlength=200 spellcheck=false autocapitalize=off")
+            field.props("dense outlined stack-label maxlength=500 spellcheck=false autocapitalize=off")
             field.on_value_change(partial(self._change, name, field))
         with ui.element().classes("ts-stack ts-overview"):
             self._job = view.keep(self._read, every_s=limits.SLOW_REFRESH_S)
@@ -65,6 +74,7 @@ class RunsPage:
         try:
             for each in (filters.since, filters.until):
                 parse_time(each)
+            read_tags(filters.tags)
         except ValueError as error:
             self._count.text = formats.line(str(error))
             self._rows.set([])
@@ -86,6 +96,7 @@ class RunsPage:
             link(run.agent, paths.agent_path(self._view.namespace, run.agent, run=run.id))
             status_tag(status := status_of(run))
             text(formats.line(run.workflow))
+            draw_tags(self._view.namespace, run)
             muted(formats.usage(run.usage)).classes("ts-small")
             muted(formats.clock(run.ended or run.created)).classes("ts-small ts-at-end")
         why = run.error or formats.sentence(run.detail)
@@ -93,6 +104,14 @@ class RunsPage:
             why = "The code differs from its history." if run.is_held else "It waits for a person's answer."
         if why:
             text(formats.line(why)).classes("ts-small " + ("ts-bad" if run.error else "ts-muted"))
+
+
+def draw_tags(namespace: str, run: RunInfo) -> None:
+    """Draw a run's priority, and each of its tags as a link to all runs that have it."""
+    for name, value in run.tags.items():
+        link(f"{name}={value}", paths.runs_path(namespace, tags=tag_text(name, value))).classes("ts-small")
+    if run.priority:
+        muted(f"priority {run.priority}").classes("ts-small")
 
 
 class FailuresCard:

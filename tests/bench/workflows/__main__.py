@@ -18,7 +18,7 @@ from typing import Final
 from tests.bench import machine, page
 from tests.bench.processes import rss_bytes
 from tests.bench.timing import percentile
-from tests.bench.workflows import measures
+from tests.bench.workflows import measures, tagged
 from tests.bench.workflows.runs import compare
 from tests.bench.workflows.sleeping import FEW, sleeping
 from tests.bench.workflows.systems import Dbos, System, Tallystick
@@ -44,9 +44,10 @@ class Plan:
     stream_s: float = 4.0
     sleeping: int = 100_000
     idle_s: float = 10.0
+    listings: int = 200
 
 
-QUICK: Final = Plan(rounds=1, start_s=0.3, rate_s=0.5, streams=5, stream_s=1.0, sleeping=2_000, idle_s=1.0)
+QUICK: Final = Plan(rounds=1, start_s=0.3, rate_s=0.5, streams=5, stream_s=1.0, sleeping=2_000, idle_s=1.0, listings=5)
 
 
 @contextlib.asynccontextmanager
@@ -181,10 +182,15 @@ async def measure(folder: Path, plan: Plan, only: Sequence[str], names: Sequence
         _print(SLEEPING_COLUMNS, ["---"] * len(SLEEPING_COLUMNS), *rows)
         if write:
             page.write("sleeping runs", described, SLEEPING_COLUMNS, rows)
+    if "tags" in only:
+        rows = await tagged.measure(folder, plan.sleeping, plan.rounds, plan.listings)
+        _print(tagged.COLUMNS, ["---"] * len(tagged.COLUMNS), *rows)
+        if write:
+            page.write("runs by tag", described, tagged.COLUMNS, rows)
 
 
 def main() -> None:
-    rows = [*COMPARED, "runs", "sleeping"]
+    rows = [*COMPARED, "runs", "sleeping", "tags"]
     parser = argparse.ArgumentParser(prog="python -m tests.bench.workflows", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=rows, default=rows, help="only these figures")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to see that it works")

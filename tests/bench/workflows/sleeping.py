@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Final
 from unittest import mock
@@ -76,7 +76,7 @@ async def _until_asleep(run: RunHandle[object]) -> None:
 def _copy_run(path: Path, target: Target, run_id: str, count: int) -> None:
     """Gives further agents a copy of a sleeping run, in the database of a stopped node. Commands would take minutes."""
 
-    def copy(tables: Tables, numbers: range) -> Applied:
+    def copy(tables: Tables, numbers: range) -> int:
         rows = tables.workflows
         run = find_run(tables, target, run_id)
         now, arguments = run.created_unix_ms, rows.text(run.number, Text.ARGUMENTS)
@@ -88,9 +88,18 @@ def _copy_run(path: Path, target: Target, run_id: str, count: int) -> None:
             times = {"due_unix_ms": due, "ready_unix_ms": due}
             rows.save_run(run._replace(number=number, agent=other.agent, token=f"{number:016x}", **times))
             rows.save_text(number, Text.ARGUMENTS, arguments)
-        return follow(tables, Applied(RunsResult()), now)
+        return now
 
-    with contextlib.closing(Database.open(path)) as opened, mock.patch.object(database, "apply", copy):
+    add_rows(path, copy, count)
+
+
+def add_rows(path: Path, add: Callable[[Tables, range], int], count: int) -> None:
+    """Lets a function add rows to the database of a stopped node, in parts. It returns the time of its change."""
+
+    def apply(tables: Tables, numbers: range) -> Applied:
+        return follow(tables, Applied(RunsResult()), add(tables, numbers))
+
+    with contextlib.closing(Database.open(path)) as opened, mock.patch.object(database, "apply", apply):
         for begin in range(0, count, _AT_ONCE):
             opened.applied_index -= 1  # The copies join the last entry, or the database would be ahead of the journal.
             numbers = range(begin, min(count, begin + _AT_ONCE))

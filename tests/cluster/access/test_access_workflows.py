@@ -81,6 +81,17 @@ async def is_waiting(run):
     await eventually(look, within_s=WITHIN_S, what="the run waits")
 
 
+async def test_a_listing_by_tag_needs_the_right_to_read_all_that_it_covers(cluster):
+    tags = {"customer": "acme"}
+    async with cluster.connect(ADMIN) as admin, cluster.connect("checker") as checker:
+        for name in ("team/solo", "other"):
+            await admin.agent(name).start(solo.with_options(tags=tags))
+        assert [run.agent async for run in checker.runs(prefix="team/", tags=tags, values=True)] == ["team/solo"]
+        for scope in ({}, {"agent": "other"}):
+            with pytest.raises(Denied):
+                await anext(checker.runs(tags=tags, **scope))
+
+
 async def test_a_worker_with_a_prefix_does_all_that_a_workflow_does(cluster, monkeypatch):
     monkeypatch.setattr("tallystick.workflows.execution.WAITING_S", 0.05)
     async with (

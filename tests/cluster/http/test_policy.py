@@ -125,6 +125,17 @@ async def test_she_reads_her_state_output_and_status_and_nothing_internal(http, 
         assert refusal(await http.get(path))[0] == 403
 
 
+@pytest.mark.parametrize("options", [{"start": {turn.with_options(tags={"plan": "internal"}, priority=3): ["text"]}}])
+async def test_her_runs_get_the_tags_and_the_priority_of_the_policy_which_she_does_not_see(http, client):
+    await say(http, "1")
+    async with client.worker(turn):
+        await client.agent(NAME).get_run("1").result()
+    assert [(run.tags, run.priority) async for run in client.runs()] == [({"plan": "internal"}, 3)]
+    (run,) = (await http.get("runs?prefix=chat/ann/&values=true")).json()["items"]
+    assert (run["arguments"]["args"], run["result"], run["tags"], run["priority"]) == (["Hello"], None, {}, 0)
+    assert refusal(await http.get("runs?prefix=chat/ann/&tag=plan=internal"))[0] == 403
+
+
 async def test_what_the_policy_does_not_name_is_refused(http, client):
     assert (await say(http, "1", kwargs={"language": "de"})).status_code == 202
     for members in (
@@ -137,6 +148,8 @@ async def test_what_the_policy_does_not_name_is_refused(http, client):
         {"delay_s": 1},
         {"at": "2040-01-01T00:00:00Z"},
         {"timeout_s": 0},
+        {"tags": {"plan": "pro"}},
+        {"priority": 1},
         {"if_busy": "interrupt"},
         {"if_busy": "replace"},
     ):

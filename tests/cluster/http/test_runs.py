@@ -32,6 +32,28 @@ async def test_a_run_is_started_once_and_awaited(http, client):
     assert refusal(await start(http, "two", at=60)) == (400, "INVALID_REQUEST")
 
 
+async def test_runs_are_tagged_and_listed_with_their_values(http, client, rules, monkeypatch):
+    await start(http, "other", "Bob", tags={"customer": "other"})
+    for name in ("Ann", "x" * 300_000):
+        await start(http, name[:3], name, tags={"customer": "acme"}, priority=2)
+    async with client.worker(greet):
+        await http.get("agents/a/runs/xxx?wait_s=60")
+    monkeypatch.setattr(limits, "BODY_BYTES", 1000)
+    first = (await http.get("runs?tag=customer=acme&values=true")).json()
+    (run,) = (await http.get(f"runs?tag=customer=acme&values=true&cursor={first['next_cursor']}")).json()["items"]
+    assert [len(each["arguments"]["args"][0]) for each in first["items"]] == [300_000]
+    assert (run["tags"], run["priority"], run["result"]) == ({"customer": "acme"}, 2, "Hello, Ann")
+    for wrong in ({"tags": {"a": ""}}, {"tags": ["a"]}, {"priority": 101}):
+        assert refusal(await start(http, "wrong", **wrong)) == (400, "INVALID_REQUEST")
+    assert refusal(await http.get("runs?tag=customer")) == (400, "INVALID_REQUEST")
+
+    rules.append(lambda request, need: need.action == "start" or need.reads == "runs")
+    assert (await http.get("runs?tag=customer=acme")).status_code == 200
+    assert refusal(await http.get("runs?values=true"))[0] == 403
+    for option in ({"tags": {"a": "b"}}, {"priority": 1}):
+        assert refusal(await start(http, "refused", **option))[0] == 403
+
+
 async def test_the_document_names_each_status_that_a_listing_takes(http):
     listing = (await http.get(http.base_url.join("../openapi.json"))).json()["paths"]["/v1/runs"]["get"]
     (status,) = (each["schema"] for each in listing["parameters"] if each["name"] == "status")

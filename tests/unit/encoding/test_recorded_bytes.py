@@ -48,7 +48,17 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, S
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import LogRecord, RememberedKey, Target
-from tallystick_node.core.workflows import conditions, inbox, output, permits, renewals, returns, runs, schedules
+from tallystick_node.core.workflows import (
+    chains,
+    conditions,
+    inbox,
+    output,
+    permits,
+    renewals,
+    returns,
+    runs,
+    schedules,
+)
 from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
 from tallystick_node.encoding.commands import (
     batch_commands,
@@ -157,6 +167,9 @@ SAMPLES = [
         shows_failure=True,
         failed_epoch=5,
         options=6,
+        tags=("c=a",),
+        priority=3,
+        has_priority=True,
     ),
     runs.ClaimRuns(
         7,
@@ -179,11 +192,13 @@ SAMPLES = [
         begun_first=True,
         lacks_journal=True,
         keeps_writes=True,
+        starts=("a\n2", "a\n1"),
     ),
     renewals.RenewRuns(7, "n", "team/", "a", (3, 2), (4, 5)),
     returns.ReturnRuns(7, (3, 2), (4, 5)),
     runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me", 2, True, ("c2", "c1"), True),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me", True),
+    chains.ContinueRun(7, AGENT, 2, 3, "w", b"[1]", ("s2", "s1"), "me"),
     runs.CancelRun(7, AGENT, "r", True, "me", True, True),
     runs.PassOnChanges(7),
     conditions.WakeRuns(7, "demo", "c1", is_unmet=True),
@@ -216,7 +231,20 @@ SAMPLES = [
     permits.SetAwaitedRuns(7, AGENT, 2, 3, (4,)),
     permits.ServeWaiters(7),
     schedules.SetSchedule(
-        7, AGENT, "daily", "w", b"[1]", "0 9 * * *", "Europe/Berlin", 2, "me", "key", "token", budget=b'{"d":1}'
+        7,
+        AGENT,
+        "daily",
+        "w",
+        b"[1]",
+        "0 9 * * *",
+        "Europe/Berlin",
+        2,
+        "me",
+        "key",
+        "token",
+        budget=b'{"d":1}',
+        tags=("c=a",),
+        priority=3,
     ),
     schedules.DeleteSchedule(7, AGENT, "daily", "key"),
     schedules.FireSchedule(7, AGENT, "daily", 2, 3, has_trace=True),

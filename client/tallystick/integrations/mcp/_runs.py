@@ -31,6 +31,7 @@ class ListHolds(Arguments):
     workflow: str = Field(default="", description="Only runs of this workflow.")
     agent: str = Field(default="", description="Only runs of this agent.")
     prefix: str = Field(default="", description="Only runs of the agents whose names begin so.")
+    tags: dict[str, str] = Field(default={}, description="Only runs with all of these tags.")
     since: AwareDatetime | None = Field(default=None, description="Only runs that ended, or were created, since then.")
     below: Annotated[Number, Field(description="Only to continue: the value of `next`.")] = 0
     limit: Limit = 50
@@ -62,7 +63,9 @@ async def _runs_page(service: Service, given: ListHolds, wanted: Sequence[str], 
     rest: Record = {}
 
     async def records() -> AsyncGenerator[Record]:
-        found = store.pages(given.prefix, given.agent, given.workflow, wanted, given.since, below=given.below)
+        found = store.pages(
+            given.prefix, given.agent, given.workflow, wanted, given.since, below=given.below, tags=given.tags
+        )
         async with aclosing(found) as pages:
             for _ in range(_SEARCHED_PAGES):
                 page = await anext(pages)
@@ -83,7 +86,8 @@ async def _runs_page(service: Service, given: ListHolds, wanted: Sequence[str], 
 def _listed(info: RunInfo) -> Record:
     status = "held" if info.is_held else str(info.status)
     times = {"created": time_text(info.created)} | ({"ended": time_text(info.ended)} if info.ended else {})
-    return {"agent": info.agent, "id": info.id, "workflow": info.workflow, "status": status} | times
+    tags = _present(tags=info.tags, priority=info.priority)
+    return {"agent": info.agent, "id": info.id, "workflow": info.workflow, "status": status} | times | tags
 
 
 def _brief(info: RunInfo, error: str) -> Record:

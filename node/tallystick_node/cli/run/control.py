@@ -12,17 +12,19 @@ import click
 
 from tallystick import JSON, Client, Denied, RunInfo, RunStatus, Undecided
 from tallystick._model import json_records
+from tallystick._model.tags import HIGHEST_PRIORITY
 from tallystick._shared.calls import calls_of
 from tallystick._util.printable import one_line, printable
 from tallystick.workflows.arguments import Input
 from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.tagging import workflow_named
 from tallystick_node.cli.confirm import YES
 from tallystick_node.cli.connection import AGENT, Connection, complete_agent, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_argument
 from tallystick_node.cli.output import indented_json, write_json
 from tallystick_node.cli.run.listing import check_done, describe
-from tallystick_node.cli.run.selection import Selection, change_all, selection_options
+from tallystick_node.cli.run.selection import Selection, change_all, read_tags, selection_options
 from tallystick_node.cli.units import parse_time, read_duration
 
 if TYPE_CHECKING:
@@ -69,6 +71,14 @@ def _read_keywords(ctx: click.Context, param: click.Parameter, texts: Sequence[s
     help="What happens if the agent has a run that is due or has begun. With replace, the new run takes the place "
     "of the agent's runs of this workflow that haven't begun.",
 )  # fmt: skip
+@click.option(
+    "--tag", "tags", metavar="NAME=VALUE", multiple=True, callback=read_tags,
+    help="A tag by which to find the run and its children. May be repeated.",
+)  # fmt: skip
+@click.option(
+    "--priority", type=click.IntRange(0, HIGHEST_PRIORITY),
+    help="Runs with a higher priority get workers and permits first. The default is 0.",
+)  # fmt: skip
 @click.option("--wait", is_flag=True, help="Wait until the run has ended, and print its result.")
 @connection_options
 def start(
@@ -82,6 +92,8 @@ def start(
     delay_s: int,
     limit_s: int,
     if_busy: str,
+    tags: Mapping[str, str],
+    priority: int | None,
     *,
     wait: bool,
 ) -> None:
@@ -105,7 +117,8 @@ def start(
         "if_busy": if_busy,
     }
     values = [read_argument(each) for each in arguments]
-    asyncio.run(_start(connection, name, workflow, values, {**keywords, **options}, wait=wait))
+    named = workflow_named(workflow, tags=tags, priority=priority)
+    asyncio.run(_start(connection, name, named, values, {**keywords, **options}, wait=wait))
 
 
 async def _start(

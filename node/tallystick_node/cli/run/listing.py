@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
@@ -31,14 +31,15 @@ RUN_ID: Final = click.argument("run_id", metavar="ID")
 _HEAD: Final = ("agent", "id", "workflow", "status", "created", "ended", "detail")
 _STYLES: Final = {RunStatus.RUNNING: "yellow", RunStatus.DONE: "green", RunStatus.FAILED: "red"}
 _VALUE_CHARS: Final = 2000
-_ERROR_CHARS: Final = 200
+_LISTED_CHARS: Final = 200
 
 
 @click.command("list")
 @selection_options
 @click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number of runs.")
+@click.option("--values", is_flag=True, help="Also print the arguments and results.")
 @connection_options
-def list_runs(connection: Connection, selection: Selection, limit: int) -> None:
+def list_runs(connection: Connection, selection: Selection, limit: int, *, values: bool) -> None:
     """List runs, the newest first.
 
     If a run has failed or is not running, the list says why. With --json, each run is one line of JSON.
@@ -47,22 +48,25 @@ def list_runs(connection: Connection, selection: Selection, limit: int) -> None:
     Examples:
       tallystick run list --status failed --since 1h
       tallystick run list --agent greeter
+      tallystick run list --tag customer=acme --values
     """
-    asyncio.run(_list(connection, selection, limit))
+    asyncio.run(_list(connection, selection, limit, values=values))
 
 
-async def _list(connection: Connection, selection: Selection, limit: int) -> None:
+async def _list(connection: Connection, selection: Selection, limit: int, *, values: bool) -> None:
     shown, count = list[RunInfo](), 0
-    async with connection.open() as client, aclosing(selection.runs(client, errors=True)) as runs:
+    async with connection.open() as client, aclosing(selection.runs(client, errors=True, values=values)) as runs:
         async for run in runs:
             if (count := count + 1) > limit:
                 break
             if connection.as_json:
-                write_json({**json_records.run(run), "error": run.error or None}, indent=False)
+                record = json_records.whole_run(run) if values else json_records.run(run)
+                write_json({**record, "error": run.error or None}, indent=False)
             else:
                 shown.append(run)
     if not connection.as_json:
-        console().print(table(_HEAD, [_row(run) for run in shown]))
+        more = ["tags"] * any(run.tags for run in shown) + ["arguments", "result"] * values
+        console().print(table((*_HEAD, *more), [_row(run, more) for run in shown]))
     if holds := describe_holds(run.divergence for run in shown if run.divergence):
         advice = "Deploy the line of code that a hold names, or decide for all its runs with"
         click.echo("\n".join(["", *holds, f"{advice} `tallystick run resolve keep|repeat --divergence FINGERPRINT`."]))
@@ -70,7 +74,8 @@ async def _list(connection: Connection, selection: Selection, limit: int) -> Non
         click.echo(f"more runs exist; raise --limit (now {limit})", err=True)
 
 
-def _row(run: RunInfo) -> list[Text]:
+def _row(run: RunInfo, more: Sequence[str]) -> list[Text]:
+    facts = dict(_facts(run, _LISTED_CHARS)) if more else {}
     return [
         *map(cell, (run.agent, run.id, run.workflow)),
         cell(run.status, _STYLES.get(run.status, "")),
@@ -79,8 +84,9 @@ def _row(run: RunInfo) -> list[Text]:
         cell(
             f"held by divergence {run.divergence.fingerprint}"
             if run.divergence
-            else run.error[:_ERROR_CHARS] or run.detail
+            else run.error[:_LISTED_CHARS] or run.detail
         ),
+        *(cell(str(facts.get(name, "-"))) for name in more),
     ]
 
 
@@ -137,11 +143,13 @@ async def _steps(agent: Agent, run: RunInfo) -> list[Step]:
     return sorted(steps, key=lambda step: step.begun_seq)
 
 
-def _facts(run: RunInfo) -> Iterator[tuple[str, object]]:
+def _facts(run: RunInfo, value_chars: int = _VALUE_CHARS) -> Iterator[tuple[str, object]]:
     times = {"created": run.created, "due": run.due, "started": run.started, "ended": run.ended}
     facts = {
         "workflow": run.workflow,
-        "arguments": compact_json(run.arguments, _VALUE_CHARS),
+        "arguments": compact_json(run.arguments, value_chars),
+        "tags": ", ".join(map("=".join, run.tags.items())),
+        "priority": run.priority,
         "actor": run.actor,
         "parent": run.parent and f"run {run.parent.id} of agent {run.parent.agent}",
         "schedule": run.schedule,
@@ -151,7 +159,7 @@ def _facts(run: RunInfo) -> Iterator[tuple[str, object]]:
         "recoveries": run.recoveries,
         "retries": run.retries,
         "usage": ", ".join(f"{name} {amount:.12g}" for name, amount in run.usage.items()),
-        "result": run.status is RunStatus.DONE and compact_json(run.result, _VALUE_CHARS),
+        "result": run.status is RunStatus.DONE and compact_json(run.result, value_chars),
         "error": run.error,
     }
     yield from ((label, text) for label, text in facts.items() if text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 import click
 from click.core import ParameterSource
 
-from tallystick import Client, Divergence, Refused, RunInfo, RunStatus
+from tallystick import Client, Divergence, Invalid, Refused, RunInfo, RunStatus
+from tallystick._model.tags import parse_tags
 from tallystick._shared.calls import calls_of
 from tallystick._util.printable import one_line
 from tallystick.workflows.bulk_retry import without_children
@@ -41,8 +42,9 @@ class Selection(NamedTuple):
     until: datetime | timedelta | None
     error: str
     divergence: str
+    tags: Mapping[str, str]
 
-    async def runs(self, client: Client, *, errors: bool = False) -> AsyncGenerator[RunInfo]:
+    async def runs(self, client: Client, *, errors: bool = False, values: bool = False) -> AsyncGenerator[RunInfo]:
         """Yield the selected runs, the newest first."""
         listed = client.runs(
             status=self.statuses or ("failed" if self.error else "held" if self.divergence else None),
@@ -51,6 +53,8 @@ class Selection(NamedTuple):
             prefix=self.prefix,
             since=self.since,
             until=self.until,
+            tags=self.tags,
+            values=values,
             errors=errors or bool(self.error),
         )
         async with aclosing(listed):
@@ -82,6 +86,13 @@ def _read_time(ctx: click.Context, param: click.Parameter, text: str | None) -> 
     return None if text is None else parse_time(text)
 
 
+def read_tags(ctx: click.Context, param: click.Parameter, texts: Sequence[str]) -> dict[str, str]:
+    try:
+        return parse_tags(texts)
+    except Invalid as error:
+        raise click.BadParameter(error.message, ctx, param) from None
+
+
 _OPTIONS: Final = (
     click.option(
         "--status", "statuses", type=click.Choice([*(each.value for each in RunStatus), "held"]), multiple=True,
@@ -92,6 +103,10 @@ _OPTIONS: Final = (
         "--agent", default="", metavar="AGENT", shell_complete=complete_agent, help="Only runs of this agent."
     ),
     click.option("--prefix", default="", help="Only runs of the agents whose names begin with this."),
+    click.option(
+        "--tag", "tags", metavar="NAME=VALUE", multiple=True, callback=read_tags,
+        help="Only runs with this tag. If it is repeated, a run needs them all.",
+    ),
     click.option(
         "--since", metavar="TIME", callback=_read_time,
         help="Only runs that have ended since then, and open runs created since then: ISO 8601, or an age such as 1h.",

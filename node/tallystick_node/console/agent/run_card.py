@@ -24,6 +24,7 @@ from tallystick_node.console.agent.log_reads import Head
 from tallystick_node.console.agent.runs import Attempt, Outcome, Run, Steps, unix_ms
 from tallystick_node.console.agent.trial import TrialBox
 from tallystick_node.console.agent.visit import Visit
+from tallystick_node.console.runs_page import draw_tags
 from tallystick_node.console.view import Job
 from tallystick_node.console.widgets import (
     TONES,
@@ -263,6 +264,8 @@ class RunCard:
             facts += [f"on {formats.holder(info.worker)}"] if info.worker else []
         with ui.element().classes("ts-row ts-small"):
             muted(" · ".join(facts))
+            if info is not None:
+                draw_tags(self._visit.view.namespace, info)
             if info is not None and (parent := info.parent) is not None:
                 link(
                     f"child of {parent.agent}",

@@ -384,7 +384,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     parent = rows.run_numbered(command.parent) if command.has_marks else None
     tags = parent.tags if parent else ()
     if command.tags:
-        tags = tuple(tag_texts(tags_of((*tags, *command.tags))))
+        tags = tag_texts(tags_of(command.tags), inherited=tags)
     in_the_way = _in_the_way(tables, command)
     if in_the_way and command.if_busy is IfBusy.REJECT:
         raise Conflict(

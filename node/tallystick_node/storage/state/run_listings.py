@@ -8,12 +8,13 @@ from typing import Final, NamedTuple
 
 from tallystick_node.core.workflows.records import RunRecord, RunStatus
 from tallystick_node.storage.pages import AFTER_ANY_NAME
-from tallystick_node.storage.sqlite import MAX_INTEGER
+from tallystick_node.storage.sqlite import MAX_INTEGER, Value
 from tallystick_node.storage.state.workflow_rows import WorkflowRows
 
 _LISTING_REACHES: Final = (1000, 20_000)
 """How many entries of an index a page of a listing looks at: at first, and if those were too few."""
-_BY_TAG: Final = "SELECT number FROM tags INDEXED BY tags_by_text WHERE namespace = ?1 AND tag"
+_WITH_TAG: Final = """SELECT number FROM tags INDEXED BY tags_by_text CROSS JOIN runs USING (namespace, number)
+    WHERE namespace = ?1 AND tag = """
 
 
 class RunFilter(NamedTuple):
@@ -58,7 +59,10 @@ class RunListings(WorkflowRows):
             else [f"{by_status} AND status = {each}" for each in statuses]
         )
         for reach in _LISTING_REACHES:
-            if first and not self._number(f"{by_agent} AND {is_own} LIMIT 1 OFFSET ?6", *values, reach):
+            tag_lowest, tag = self._rarest(tags, values, reach)
+            if tag and not tag_lowest:
+                scopes, lowest = [_WITH_TAG + tag], 0
+            elif first and not self._number(f"{by_agent} AND {is_own} LIMIT 1 OFFSET ?6", *values, reach):
                 scopes, lowest = [by_agent], 0  # These agents have so few runs that all of them can be sorted.
             else:
                 scanned = scopes = ordered
@@ -67,19 +71,23 @@ class RunListings(WorkflowRows):
                     scopes = [*scanned, f"{by_end} AND namespace = ?1"]  # Few runs ended then, so they can be sorted.
                 ends = [self._number(f"{each} AND {newest} LIMIT 1 OFFSET ?6", *values, reach) for each in scanned]
                 lowest = max(ends, default=0)
-            for tag in tags:  # The index that reaches furthest back is the most selective one.
-                by_tag = f"{_BY_TAG} = {tag}"
-                last = self._number(f"{by_tag} AND {newest} LIMIT 1 OFFSET ?6", *values, reach)
-                if last < lowest or not last:
-                    scopes, lowest = (
-                        [by_tag.replace(" WHERE", " CROSS JOIN runs USING (namespace, number) WHERE")],
-                        last,
-                    )
-                    if not last:
-                        break
+                if tag and tag_lowest < lowest:
+                    scopes, lowest = [_WITH_TAG + tag], tag_lowest
             queries = [f"{each} AND {matches} AND number >= ?6 AND {newest} LIMIT ?7" for each in scopes]
             found = [number for query in queries for (number,) in self._sql.rows(query, (*values, lowest, limit + 1))]
             if len(found) > limit or not lowest:
                 break
         found.sort(reverse=True)
         return [self._indexed(number) for number in found[:limit]], found[limit - 1] if len(found) > limit else lowest
+
+    def _rarest(self, tags: Sequence[str], values: Sequence[Value], reach: int) -> tuple[int, str]:
+        """Return the lowest number that so many entries of any tag reach, or 0 if those are all, and that tag."""
+        found: list[tuple[int, str]] = []
+        for tag in tags:
+            which = f"namespace = ?1 AND tag = {tag} AND number < ?5 ORDER BY number DESC LIMIT 1 OFFSET ?6"
+            found.append(
+                (self._number(f"SELECT number FROM tags INDEXED BY tags_by_text WHERE {which}", *values, reach), tag)
+            )
+            if not found[-1][0]:
+                break
+        return min(found, default=(0, ""))
