@@ -29,8 +29,8 @@ from tallystick_node.services.replicated_log import ReplicatedLog
 ANNOUNCED_S: Final = 5.0
 """Time after its last claim during which a node pushes runs to a worker."""
 
-COLLECT_S: Final = 0.05
-"""Time in which a worker must collect the runs that were pushed to it. Their starts wait that long at most."""
+COLLECT_S: Final = 0.1
+"""Time in which a worker must collect the runs that were pushed to it. Their starts wait meanwhile."""
 
 _WORKERS_TRIED: Final = 32
 _SUBMIT_TIMEOUT_S: Final = 5.0
