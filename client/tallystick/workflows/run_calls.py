@@ -20,6 +20,7 @@ from tallystick.runs.history import RunHistory, StoredCall
 from tallystick.runs.identity import ASK, NOTE, ONCE, WAITS, call_parts, name_again
 from tallystick.runs.labels import APPROVAL, OF_ADAPTERS, is_of_client
 from tallystick.runs.lasting import lasting_calls
+from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import FAILURE, VERSION, Note
 from tallystick.runs.origin import Origin
 from tallystick.runs.steps import PAGE, name_before
@@ -215,9 +216,8 @@ class CallReader:
         return {name for name in self.steps if name.startswith(self._name) and name_again(name) in self.steps}
 
     async def _history(self) -> RunHistory:
-        from tallystick.agents.workflow_agent import workflow_log  # That module imports the handles of runs.
-
-        log, run = workflow_log(self._store, self._run.agent), self._run
+        agent, run = self._store.calls.client.agent(self._run.agent), self._run
+        log = AgentLog(agent, agent._step_requests)  # noqa: SLF001 - programs must not see it as an attribute
         history, earlier = RunHistory(self._name, log), await log.earlier(self._name)
         await self._read_steps()
         lasting = await lasting_calls(log, self._name, since_unix_ms=run.started_unix_ms)
