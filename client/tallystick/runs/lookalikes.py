@@ -10,7 +10,6 @@ from __future__ import annotations
 import dataclasses
 import enum
 import itertools
-import marshal
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -41,7 +40,6 @@ _DICT: Final = class_mark(dict)
 def classes_in(values: Iterable[Any]) -> str:
     """Return the marks of enums, secrets and what becomes a JSON object, or "" if there are too many to store."""
     kinds, seen, left = set[type](), dict[int, object](), list(values)
-    is_builtin = _has_only_builtins(left)
     while level := {id(each): each for each in left if type(each) not in SCALARS and id(each) not in seen}:
         seen |= level
         left = []
@@ -51,8 +49,6 @@ def classes_in(values: Iterable[Any]) -> str:
             elif issubclass(kind, list | tuple):
                 left += itertools.chain.from_iterable(alike)
             elif issubclass(kind, Mapping):
-                if is_builtin:  # No other class can follow, however long a conversation is.
-                    return _DICT
                 kinds.add(dict)
                 left += itertools.chain.from_iterable(map(kind.values, alike))
             elif dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
@@ -60,15 +56,6 @@ def classes_in(values: Iterable[Any]) -> str:
                 names = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", ())
                 left += [getattr(each, name, None) for each in alike for name in names]
     return marks_of(kind.__name__ for kind in kinds) if len(kinds) <= _CLASSES else ""
-
-
-def _has_only_builtins(value: Any) -> bool:
-    """`marshal` refuses every other class, including subclasses of builtins, and is far faster than a walk."""
-    try:
-        marshal.dumps(value)
-    except ValueError:
-        return False
-    return True
 
 
 def has_objects(classes: str) -> bool:
