@@ -3723,6 +3723,8 @@ class SyncSecrets:
     ) -> Any:
         """Decrypt a result of `seal`, or return a copy of a value, such as a state, with all of them decrypted.
 
+        From then on, the client stores no requests of model calls, since `erase_subject` couldn't reach data in them.
+
         Example:
             state = client.secrets.unseal((agent.read()).state, mark_erased=True)
 

@@ -98,6 +98,7 @@ class Calls:
 
     Attributes:
         before_write: gets each request of `write` before it is sent, and may change or refuse it.
+        records_requests: whether its runs store the requests of model calls.
         reconnecting: held by the stream that looks for another node. Thousands of others may wait behind it.
         looking_for_workers: held by the wait that checks whether its run is served, for the same reason.
         runs_to_read: the agents and ids of the runs that will be read together, by namespace.
@@ -114,6 +115,7 @@ class Calls:
         self.outages = OutageLog()
         self.runs_to_read: dict[str, dict[asyncio.Future[Any], tuple[str, str]]] = {}
         self.before_write: Callable[[object], None] | None = None
+        self.records_requests = True
         self.closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which the connections were opened."""

@@ -43,7 +43,6 @@ class ClientCalls(Calls):
     leases: ClientLeases
     run_edits: Callable[[], RunEdits]
     has_previews: bool
-    records_requests: bool
     request_bases: Any = None
     """The `Bases` of recorded requests, whose module imports this one."""
     is_tracing = False

@@ -241,7 +241,6 @@ class Recorder:
 
     def __init__(self, replay: Replay, writer: StepRequests) -> None:
         self._run, self._writer, self._calls = replay.run_name, writer, writer.calls
-        self.has_requests: Final = writer.calls.records_requests
         self.unix_ms: Final = writer.calls.runtime.unix_ms
         self._agent = writer.ref.agent, writer.ref.branch or MAIN
         self._bases: dict[str, _Request] | None = None
@@ -250,6 +249,11 @@ class Recorder:
         self._graph_calls: list[tuple[GraphCall, _Request | None]] = []
         self._sent: dict[str, list[tuple[GraphCall, _Request | None]]] = {}
         self._lock = threading.RLock()
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether requests are stored. That ends when the program first unseals personal data."""
+        return self._calls.records_requests
 
     async def find_bases(self) -> None:
         """Before the first request, read which of the bases in memory are still in the store."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tallystick._model.json import JSONLike
 from tallystick._model.secret import Secret
+from tallystick._rpc.for_run import WRITER
 from tallystick.errors import Invalid
 from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction
@@ -93,6 +94,8 @@ class Secrets:
     ) -> Any:
         """Decrypt a result of `seal`, or return a copy of a value, such as a state, with all of them decrypted.
 
+        From then on, the client stores no requests of model calls, since `erase_subject` couldn't reach data in them.
+
         Example:
             state = await client.secrets.unseal((await agent.read()).state, mark_erased=True)
 
@@ -108,6 +111,9 @@ class Secrets:
         from tallystick.secrets import subject_values
 
         keys, limit_s = self._subject_keys(), self._calls.limit_s(timeout_s)
+        self._calls.records_requests = False
+        if writer := WRITER.get():  # The calling run may have another client.
+            writer.calls.records_requests = False
         return await subject_values.unseal(keys, value, subject, limit_s, mark_erased=mark_erased)
 
     async def erase_subject(self, subject: str, *, timeout_s: float | None = None) -> None:

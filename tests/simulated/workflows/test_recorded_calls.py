@@ -14,7 +14,7 @@ import pytest
 import tallystick
 from tallystick import Invalid
 from tallystick.runs import details
-from tallystick.secrets import Env
+from tallystick.secrets import Env, FolderKeys
 from tallystick_node.cli.run import calls as command
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.versions import Since
@@ -158,6 +158,25 @@ async def test_a_request_has_no_secrets_headers_or_clients(cluster, client, monk
             "messages": ["use {{secret:env:CRM_KEY}}", "or {{redacted:aws-key-id}}"],
             "settings": {"max_tokens": 5, "tools": [{"name": "crm", "parameters": schema}]},
         }
+
+
+@pytest.mark.parametrize("is_workers_client", [True, False])
+@simulated()
+async def test_no_request_is_stored_once_personal_data_is_unsealed(cluster, client, tmp_path, is_workers_client):
+    @tallystick.step
+    async def write_letter(sealed):
+        return await answer([await own.secrets.unseal(sealed)])
+
+    @tallystick.workflow
+    async def letter(agent, sealed):
+        await answer(["before"])
+        await write_letter(sealed)
+
+    async with cluster.connect(secrets=[FolderKeys(tmp_path)]) as own:
+        async with (own if is_workers_client else client).worker(letter):
+            run = await finished(own, letter, await own.secrets.seal("12 Mill Lane", subject="ann"))
+        before, _, inner = await run.calls()
+    assert (before.request["messages"], inner.depth, inner.request) == (["before"], 1, None)
 
 
 @tallystick.workflow
