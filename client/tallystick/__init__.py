@@ -207,6 +207,7 @@ if TYPE_CHECKING:
     from tallystick.workflows.values import RunName as RunName
     from tallystick.workflows.values import RunStatus as RunStatus
     from tallystick.workflows.values import ScheduleInfo as ScheduleInfo
+    from tallystick.workflows.values import StepEnded as StepEnded
     from tallystick.workflows.values import Suspended as Suspended
     from tallystick.workflows.values import TrialStopped as TrialStopped
     from tallystick.workflows.values import WorkerInfo as WorkerInfo
@@ -274,7 +275,7 @@ _EXPORTS: Final = (
     ("tallystick.workflows.run_claims", "RunClaim"),
     ("tallystick.workflows.tagging", "workflow_named"),
     ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunCheck RunInfo RunName RunStatus"),
-    ("tallystick.workflows.values", "ScheduleInfo Suspended TrialStopped WorkerInfo WorkersLost"),
+    ("tallystick.workflows.values", "ScheduleInfo StepEnded Suspended TrialStopped WorkerInfo WorkersLost"),
     ("tallystick.workflows.worker", "Worker"),
 )
 _HOMES: Final = {name: module for module, names in _EXPORTS for name in names.split()}

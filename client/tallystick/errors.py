@@ -76,6 +76,7 @@ class Reason(enum.StrEnum):
     QUESTION_ANSWERED = "QUESTION_ANSWERED"
     QUESTION_NEEDS_TAG = "QUESTION_NEEDS_TAG"
     RUN_NOT_FOUND = "RUN_NOT_FOUND"
+    SCHEDULE_NOT_FOUND = "SCHEDULE_NOT_FOUND"
     RUN_CONFLICT = "RUN_CONFLICT"
     RUN_SHARED = "RUN_SHARED"
     RUN_OUTDATED = "RUN_OUTDATED"
@@ -442,6 +443,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     ),
     Reason.RUN_NOT_FOUND: ErrorRule(
         NotFound, StatusCode.NOT_FOUND, "Check the agent and the id; `tallystick run list` lists the runs."
+    ),
+    Reason.SCHEDULE_NOT_FOUND: ErrorRule(
+        NotFound, StatusCode.NOT_FOUND, "Check the agent and the name; `tallystick schedule list` lists the schedules."
     ),
     Reason.RUN_CONFLICT: ErrorRule(
         Conflict, StatusCode.ABORTED, "Read the status of the run; `tallystick run show` prints it."

@@ -55,6 +55,8 @@ class Since(enum.IntEnum):
     """An operation can remove the oldest items of a list."""
     CHAINS = 9
     """A run can continue as another call of a workflow."""
+    OPERATED_RUNS = 9
+    """A schedule can be paused, resumed and triggered, and a hung step can be ended."""
 
 
 OLDEST_VERSION: Final = int(Since.ALWAYS)

@@ -238,6 +238,20 @@ class DurableScenario:
         simulate(scenario)
 
     @pytest.mark.slow
+    def test_an_operator_ends_a_tool_that_hangs(self):
+        async def scenario(cluster, client):
+            async with client.worker(self.turn):
+                run = await client.agent("ann").start(self.turn, "wait")
+                await cluster.sleep(10)
+                await run.end_step()
+                with suppress(tallystick.StepEnded):  # Some frameworks give the error to their model.
+                    await run.result(timeout_s=60)
+                assert await self._say(client, "hello") == "done: hello"
+            assert set(world.begun.values()) == {1}
+
+        simulate(scenario)
+
+    @pytest.mark.slow
     def test_a_message_that_is_interrupted_before_its_reply_stays_in_the_conversation(self):
         async def scenario(_cluster, client):
             async with client.worker(self.turn):

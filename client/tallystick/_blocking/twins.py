@@ -2630,6 +2630,40 @@ class SyncAgent:
         """Delete a schedule of this agent, if it exists. The runs that it has started stay."""
         self._portal.run(self._inner.unschedule(name))
 
+    def pause_schedule(self, name: str) -> ScheduleInfo:
+        """Let a schedule start no runs until `resume_schedule`, even if `schedule` sets it again.
+
+        A run that it has already started continues.
+
+        Raises:
+            NotFound: `SCHEDULE_NOT_FOUND`.
+        """
+        return self._portal.run(self._inner.pause_schedule(name))
+
+    def resume_schedule(self, name: str) -> ScheduleInfo:
+        """Let a paused schedule start runs again, from its next time on. One that isn't paused stays as it is.
+
+        Raises:
+            NotFound: `SCHEDULE_NOT_FOUND`.
+            Invalid: The calling run is under a budget.
+        """
+        return self._portal.run(self._inner.resume_schedule(name))
+
+    def trigger_schedule(self, name: str) -> SyncRunHandle[JSON]:
+        """Start a run of a schedule now, even if it is paused. The schedule keeps its times.
+
+        Example:
+            run = agent.trigger_schedule("morning")
+            print(run.result())
+
+        Raises:
+            NotFound: `SCHEDULE_NOT_FOUND`.
+            Conflict: `RUN_CONFLICT`, the schedule's last run hasn't ended.
+            Invalid: The calling run is under a budget.
+            Undecided: The run may have been started. Look at the `last_run` of `Client.schedules` before you repeat it.
+        """
+        return SyncRunHandle(self._portal, self._portal.run(self._inner.trigger_schedule(name)))
+
     def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> SyncPause:
         """Ask for the agent's lease: its run hands it over between two steps, and continues after the block.
 
@@ -4184,6 +4218,29 @@ class SyncRunHandle[ResultT]:
             Compacted: retention has removed a state that the run had read.
         """
         self._portal.run(self._inner.retry(from_call=from_call))
+
+    def end_step(self, call: RunCall | int | str | None = None) -> str:
+        """End a hung step, so that the run gets `StepEnded` from it. Return the step's id, without waiting for that.
+
+        The step gets no further attempt, and its effect may have happened. The error is stored like any other, so each
+        replay gets it too. If the run doesn't catch it, the run fails, and `retry` makes the step again. If the worker
+        is lost before it has stored the error, the step is made again as after any crash.
+
+        An async step is cancelled, as by `timeout_s`. Nothing can stop a plain function, so its thread stays, and may
+        still have its effect after the run has gone on. Its result is dropped, and it can make no further call. The
+        run's other steps get a minute to finish, and then a worker replays the run on a new thread.
+
+        Example:
+            client.agent("imports").get_run("may").end_step()
+
+        Args:
+            call: A call from `calls`, its index or its id. The default is the innermost step that is in progress.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, no worker is executing that step now, or the worker is of 0.4.0 or before.
+            Invalid: The run is in several steps at once, so you have to choose one.
+        """
+        return self._portal.run(self._inner.end_step(call))
 
     def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None) -> None:
         """Let a held run pass the difference between the code and its history that `RunInfo.divergence` describes.

@@ -212,7 +212,7 @@ def whole_run(info: RunInfo) -> Record:
 
 def schedule(info: ScheduleInfo) -> Record:
     """Convert a schedule."""
-    return {**fields(info), "last_run": info.last_run or None}
+    return {**fields(info), "last_run": info.last_run or None} | ({"due": None} if info.is_paused else {})
 
 
 def _operation(operation: Operation) -> Record:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from tallystick._model.digests import digest_of
+
 BOOKKEEPING: Final = "tallystick."
 """The start of the labels of steps that have no effect, and only store what a run must remember."""
 
@@ -51,6 +53,11 @@ def run_step_of(name: str) -> RunStep | None:
 def prefix_of_delays(token: str) -> str:
     """Return the start of the names of the notes which say why the run of a workflow with this token is delayed."""
     return f"run::{token}:00000000:{BOOKKEEPING}delay:"
+
+
+def number_of_step(name: str) -> int:
+    """Return the number by which nodes tell a worker which step to end."""
+    return int(digest_of(name)[:15], 16)
 
 
 def is_bookkeeping(name: str) -> bool:

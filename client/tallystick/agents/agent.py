@@ -1810,6 +1810,40 @@ class Agent:
         """Delete a schedule of this agent, if it exists. The runs that it has started stay."""
         await handle.unschedule(self._workflows, self._ref, name)
 
+    async def pause_schedule(self, name: str) -> ScheduleInfo:
+        """Let a schedule start no runs until `resume_schedule`, even if `schedule` sets it again.
+
+        A run that it has already started continues.
+
+        Raises:
+            NotFound: `SCHEDULE_NOT_FOUND`.
+        """
+        return await handle.change_schedule(self._workflows, self._ref, name, "pause")
+
+    async def resume_schedule(self, name: str) -> ScheduleInfo:
+        """Let a paused schedule start runs again, from its next time on. One that isn't paused stays as it is.
+
+        Raises:
+            NotFound: `SCHEDULE_NOT_FOUND`.
+            Invalid: The calling run is under a budget.
+        """
+        return await handle.change_schedule(self._workflows, self._ref, name, "resume")
+
+    async def trigger_schedule(self, name: str) -> RunHandle[JSON]:
+        """Start a run of a schedule now, even if it is paused. The schedule keeps its times.
+
+        Example:
+            run = await agent.trigger_schedule("morning")
+            print(await run.result())
+
+        Raises:
+            NotFound: `SCHEDULE_NOT_FOUND`.
+            Conflict: `RUN_CONFLICT`, the schedule's last run hasn't ended.
+            Invalid: The calling run is under a budget.
+            Undecided: The run may have been started. Look at the `last_run` of `Client.schedules` before you repeat it.
+        """
+        return self.get_run((await handle.change_schedule(self._workflows, self._ref, name, "trigger")).last_run)
+
     def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> Pause:
         """Ask for the agent's lease: its run hands it over between two steps, and continues after the block.
 

@@ -25,7 +25,8 @@ _WRITES: Final = frozenset(
 )
 _OTHER_METHODS: Final = READS | {
     *(f"agent.{each}" for each in ("now", "random_id", "schedule", "unschedule", "edit_context")),
-    *(f"run.{each}" for each in ("cancel", "retries", "retry", "resolve")),
+    *(f"agent.{each}_schedule" for each in ("pause", "resume", "trigger")),
+    *(f"run.{each}" for each in ("cancel", "retries", "retry", "resolve", "end_step")),
 }
 
 

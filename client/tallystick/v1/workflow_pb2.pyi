@@ -93,6 +93,31 @@ IF_BUSY_REPLACE: IfBusy.ValueType  # 3
 """the runs of this workflow that have not begun are cancelled, also those due later"""
 Global___IfBusy: _TypeAlias = IfBusy  # noqa: Y015
 
+class _ScheduleChange:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ScheduleChangeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ScheduleChange.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SCHEDULE_CHANGE_UNSPECIFIED: _ScheduleChange.ValueType  # 0
+    SCHEDULE_CHANGE_PAUSE: _ScheduleChange.ValueType  # 1
+    """SetSchedule doesn't undo this"""
+    SCHEDULE_CHANGE_RESUME: _ScheduleChange.ValueType  # 2
+    """the times that have passed meanwhile start no run"""
+    SCHEDULE_CHANGE_TRIGGER: _ScheduleChange.ValueType  # 3
+    """starts a run now, which is the answer's `last_run`"""
+
+class ScheduleChange(_ScheduleChange, metaclass=_ScheduleChangeEnumTypeWrapper): ...
+
+SCHEDULE_CHANGE_UNSPECIFIED: ScheduleChange.ValueType  # 0
+SCHEDULE_CHANGE_PAUSE: ScheduleChange.ValueType  # 1
+"""SetSchedule doesn't undo this"""
+SCHEDULE_CHANGE_RESUME: ScheduleChange.ValueType  # 2
+"""the times that have passed meanwhile start no run"""
+SCHEDULE_CHANGE_TRIGGER: ScheduleChange.ValueType  # 3
+"""starts a run now, which is the answer's `last_run`"""
+Global___ScheduleChange: _TypeAlias = ScheduleChange  # noqa: Y015
+
 class _OutputKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -931,6 +956,36 @@ class RetryRunRequest(_message.Message):
 Global___RetryRunRequest: _TypeAlias = RetryRunRequest  # noqa: Y015
 
 @_typing.final
+class EndHungStepRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    step: _builtins.str
+    attempt: _builtins.int
+    """with `step`, it identifies a retry"""
+    @_builtins.property
+    def agent(self) -> _common_pb2.AgentRef: ...
+    def __init__(
+        self,
+        *,
+        agent: _common_pb2.AgentRef | None = ...,
+        id: _builtins.str = ...,
+        step: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "id", b"id", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndHungStepRequest: _TypeAlias = EndHungStepRequest  # noqa: Y015
+
+@_typing.final
 class ResumeRunsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1084,6 +1139,7 @@ class ScheduleInfo(_message.Message):
     TIMEZONE_FIELD_NUMBER: _builtins.int
     DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
     LAST_RUN_FIELD_NUMBER: _builtins.int
+    IS_PAUSED_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
@@ -1094,6 +1150,8 @@ class ScheduleInfo(_message.Message):
     due_unix_ms: _builtins.int
     last_run: _builtins.str
     """the id of the newest run that it has started"""
+    is_paused: _builtins.bool
+    """`due_unix_ms` is then in the year 9999"""
     priority: _builtins.int
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1107,12 +1165,13 @@ class ScheduleInfo(_message.Message):
         timezone: _builtins.str = ...,
         due_unix_ms: _builtins.int = ...,
         last_run: _builtins.str = ...,
+        is_paused: _builtins.bool = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
         priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "last_run", b"last_run", "name", b"name", "priority", b"priority", "tags", b"tags", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "is_paused", b"is_paused", "last_run", b"last_run", "name", b"name", "priority", b"priority", "tags", b"tags", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1203,6 +1262,39 @@ class DeleteScheduleRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteScheduleRequest: _TypeAlias = DeleteScheduleRequest  # noqa: Y015
+
+@_typing.final
+class ChangeScheduleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    change: Global___ScheduleChange.ValueType
+    key: _builtins.str
+    """as in SetScheduleRequest"""
+    actor: _builtins.str
+    @_builtins.property
+    def agent(self) -> _common_pb2.AgentRef: ...
+    def __init__(
+        self,
+        *,
+        agent: _common_pb2.AgentRef | None = ...,
+        name: _builtins.str = ...,
+        change: Global___ScheduleChange.ValueType = ...,
+        key: _builtins.str = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "change", b"change", "key", b"key", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeScheduleRequest: _TypeAlias = ChangeScheduleRequest  # noqa: Y015
 
 @_typing.final
 class ScheduleResponse(_message.Message):
@@ -1611,6 +1703,7 @@ class WatchWorkResponse(_message.Message):
     ASKED_TO_PAUSE_FIELD_NUMBER: _builtins.int
     TELLS_PAUSES_FIELD_NUMBER: _builtins.int
     HAS_PUSHED_FIELD_NUMBER: _builtins.int
+    HUNG_STEPS_FIELD_NUMBER: _builtins.int
     has_work: _builtins.bool
     is_paused: _builtins.bool
     tells_pauses: _builtins.bool
@@ -1631,6 +1724,10 @@ class WatchWorkResponse(_message.Message):
     def asked_to_pause(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the numbers of this worker's runs for whose agents a pause is asked for"""
 
+    @_builtins.property
+    def hung_steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___HungStep]:
+        """the steps of this worker that are to be ended, or have been"""
+
     def __init__(
         self,
         *,
@@ -1642,14 +1739,44 @@ class WatchWorkResponse(_message.Message):
         asked_to_pause: _abc.Iterable[_builtins.int] | None = ...,
         tells_pauses: _builtins.bool = ...,
         has_pushed: _builtins.bool = ...,
+        hung_steps: _abc.Iterable[Global___HungStep] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_to_pause", b"asked_to_pause", "cancelled", b"cancelled", "has_pushed", b"has_pushed", "has_work", b"has_work", "header", b"header", "holders", b"holders", "is_paused", b"is_paused", "tells_pauses", b"tells_pauses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_to_pause", b"asked_to_pause", "cancelled", b"cancelled", "has_pushed", b"has_pushed", "has_work", b"has_work", "header", b"header", "holders", b"holders", "hung_steps", b"hung_steps", "is_paused", b"is_paused", "tells_pauses", b"tells_pauses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WatchWorkResponse: _TypeAlias = WatchWorkResponse  # noqa: Y015
+
+@_typing.final
+class HungStep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    run: _builtins.int
+    epoch: _builtins.int
+    step: _builtins.int
+    """a digest of its name"""
+    attempt: _builtins.int
+    def __init__(
+        self,
+        *,
+        run: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        step: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "epoch", b"epoch", "run", b"run", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HungStep: _TypeAlias = HungStep  # noqa: Y015
 
 @_typing.final
 class ClaimRunsRequest(_message.Message):

@@ -71,6 +71,11 @@ class WorkflowServiceStub:
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.RetryRunRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_workflow__pb2.RunResponse.FromString,
                 _registered_method=True)
+        self.EndHungStep = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/EndHungStep',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.EndHungStepRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.RunResponse.FromString,
+                _registered_method=True)
         self.ResumeRuns = channel.unary_unary(
                 '/tallystick.v1.WorkflowService/ResumeRuns',
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.ResumeRunsRequest.SerializeToString,
@@ -94,6 +99,11 @@ class WorkflowServiceStub:
         self.DeleteSchedule = channel.unary_unary(
                 '/tallystick.v1.WorkflowService/DeleteSchedule',
                 request_serializer=tallystick_dot_v1_dot_workflow__pb2.DeleteScheduleRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_workflow__pb2.ScheduleResponse.FromString,
+                _registered_method=True)
+        self.ChangeSchedule = channel.unary_unary(
+                '/tallystick.v1.WorkflowService/ChangeSchedule',
+                request_serializer=tallystick_dot_v1_dot_workflow__pb2.ChangeScheduleRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_workflow__pb2.ScheduleResponse.FromString,
                 _registered_method=True)
         self.ListSchedules = channel.unary_unary(
@@ -222,6 +232,13 @@ class WorkflowServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EndHungStep(self, request, context):
+        """Asks the worker of a run to let a step fail. Refused as RUN_CONFLICT unless that attempt is in progress.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ResumeRuns(self, request, context):
         """Lets the runs and schedules of a restored store start again.
         """
@@ -249,6 +266,12 @@ class WorkflowServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteSchedule(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangeSchedule(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -396,6 +419,11 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.RetryRunRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_workflow__pb2.RunResponse.SerializeToString,
             ),
+            'EndHungStep': grpc.unary_unary_rpc_method_handler(
+                    servicer.EndHungStep,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.EndHungStepRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.RunResponse.SerializeToString,
+            ),
             'ResumeRuns': grpc.unary_unary_rpc_method_handler(
                     servicer.ResumeRuns,
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ResumeRunsRequest.FromString,
@@ -419,6 +447,11 @@ def add_WorkflowServiceServicer_to_server(servicer, server):
             'DeleteSchedule': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteSchedule,
                     request_deserializer=tallystick_dot_v1_dot_workflow__pb2.DeleteScheduleRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_workflow__pb2.ScheduleResponse.SerializeToString,
+            ),
+            'ChangeSchedule': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeSchedule,
+                    request_deserializer=tallystick_dot_v1_dot_workflow__pb2.ChangeScheduleRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_workflow__pb2.ScheduleResponse.SerializeToString,
             ),
             'ListSchedules': grpc.unary_unary_rpc_method_handler(
@@ -699,6 +732,33 @@ class WorkflowService:
             _registered_method=True)
 
     @staticmethod
+    def EndHungStep(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/EndHungStep',
+            tallystick_dot_v1_dot_workflow__pb2.EndHungStepRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.RunResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def ResumeRuns(request,
             target,
             options=(),
@@ -822,6 +882,33 @@ class WorkflowService:
             target,
             '/tallystick.v1.WorkflowService/DeleteSchedule',
             tallystick_dot_v1_dot_workflow__pb2.DeleteScheduleRequest.SerializeToString,
+            tallystick_dot_v1_dot_workflow__pb2.ScheduleResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeSchedule(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.WorkflowService/ChangeSchedule',
+            tallystick_dot_v1_dot_workflow__pb2.ChangeScheduleRequest.SerializeToString,
             tallystick_dot_v1_dot_workflow__pb2.ScheduleResponse.FromString,
             options,
             channel_credentials,

@@ -44,6 +44,8 @@ class WorkflowServiceStub:
     """Sends the run whenever it changes, with its output if that is wanted, until the run has ended."""
     CancelRun: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.CancelRunRequest, _workflow_pb2.RunResponse]
     RetryRun: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.RetryRunRequest, _workflow_pb2.RunResponse]
+    EndHungStep: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.EndHungStepRequest, _workflow_pb2.RunResponse]
+    """Asks the worker of a run to let a step fail. Refused as RUN_CONFLICT unless that attempt is in progress."""
     ResumeRuns: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ResumeRunsRequest, _workflow_pb2.ResumeRunsResponse]
     """Lets the runs and schedules of a restored store start again."""
     CheckRunOptions: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.CheckRunOptionsRequest, _workflow_pb2.CheckRunOptionsResponse]
@@ -51,6 +53,7 @@ class WorkflowServiceStub:
     SendMessage: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SendMessageRequest, _workflow_pb2.SendMessageResponse]
     SetSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]
     DeleteSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]
+    ChangeSchedule: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ChangeScheduleRequest, _workflow_pb2.ScheduleResponse]
     ListSchedules: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ListSchedulesRequest, _workflow_pb2.ListSchedulesResponse]
     ListWorkers: _grpc.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]
     """The workers that watch any node for work."""
@@ -99,6 +102,8 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     """Sends the run whenever it changes, with its output if that is wanted, until the run has ended."""
     CancelRun: _aio.UnaryUnaryMultiCallable[_workflow_pb2.CancelRunRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
     RetryRun: _aio.UnaryUnaryMultiCallable[_workflow_pb2.RetryRunRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
+    EndHungStep: _aio.UnaryUnaryMultiCallable[_workflow_pb2.EndHungStepRequest, _workflow_pb2.RunResponse]  # type: ignore[assignment]
+    """Asks the worker of a run to let a step fail. Refused as RUN_CONFLICT unless that attempt is in progress."""
     ResumeRuns: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ResumeRunsRequest, _workflow_pb2.ResumeRunsResponse]  # type: ignore[assignment]
     """Lets the runs and schedules of a restored store start again."""
     CheckRunOptions: _aio.UnaryUnaryMultiCallable[_workflow_pb2.CheckRunOptionsRequest, _workflow_pb2.CheckRunOptionsResponse]  # type: ignore[assignment]
@@ -106,6 +111,7 @@ class WorkflowServiceAsyncStub(WorkflowServiceStub):
     SendMessage: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SendMessageRequest, _workflow_pb2.SendMessageResponse]  # type: ignore[assignment]
     SetSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.SetScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
     DeleteSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.DeleteScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
+    ChangeSchedule: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ChangeScheduleRequest, _workflow_pb2.ScheduleResponse]  # type: ignore[assignment]
     ListSchedules: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ListSchedulesRequest, _workflow_pb2.ListSchedulesResponse]  # type: ignore[assignment]
     ListWorkers: _aio.UnaryUnaryMultiCallable[_workflow_pb2.ListWorkersRequest, _workflow_pb2.ListWorkersResponse]  # type: ignore[assignment]
     """The workers that watch any node for work."""
@@ -195,6 +201,14 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_workflow_pb2.RunResponse, _abc.Awaitable[_workflow_pb2.RunResponse]]: ...
 
     @_abc_1.abstractmethod
+    def EndHungStep(
+        self,
+        request: _workflow_pb2.EndHungStepRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.RunResponse, _abc.Awaitable[_workflow_pb2.RunResponse]]:
+        """Asks the worker of a run to let a step fail. Refused as RUN_CONFLICT unless that attempt is in progress."""
+
+    @_abc_1.abstractmethod
     def ResumeRuns(
         self,
         request: _workflow_pb2.ResumeRunsRequest,
@@ -228,6 +242,13 @@ class WorkflowServiceServicer(metaclass=_abc_1.ABCMeta):
     def DeleteSchedule(
         self,
         request: _workflow_pb2.DeleteScheduleRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_workflow_pb2.ScheduleResponse, _abc.Awaitable[_workflow_pb2.ScheduleResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ChangeSchedule(
+        self,
+        request: _workflow_pb2.ChangeScheduleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_workflow_pb2.ScheduleResponse, _abc.Awaitable[_workflow_pb2.ScheduleResponse]]: ...
 

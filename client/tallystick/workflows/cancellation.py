@@ -45,6 +45,7 @@ SLOW_REPLAY_S: Final = 60.0
 WRITES: Final = frozenset({
     "agent.append", "agent.append_many", "agent.checkpoint", "agent.record", "agent.save", "agent.update",
     "agent.send", "agent.schedule", "agent.unschedule", "run.cancel", EDIT_CONTEXT,
+    "agent.pause_schedule", "agent.resume_schedule", "agent.trigger_schedule",
 })  # fmt: skip
 """The labels of the calls that are finished before they get a first cancel. They are short, and may be a cleanup."""
 

@@ -32,7 +32,8 @@ class Ending:
         self._suspension, self._cancellation, self._has_budget = suspension, cancellation, has_budget
         self._tasks: dict[Call, Any] = {}
         """The task of each attempt."""
-        self._scopes: dict[Call, Scope] = {}
+        self.scopes: dict[Call, Scope] = {}
+        """The scope of each attempt whose function has been called."""
         self._cancelled: set[asyncio.Task[Any]] = set()
         self._has_returned = False
 
@@ -42,11 +43,11 @@ class Ending:
 
     def attempt_ends(self, call: Call) -> None:
         del self._tasks[call]
-        self._scopes.pop(call, None)
+        self.scopes.pop(call, None)
 
     def enters(self, call: Call, scope: Scope) -> None:
         """Record the scope in which the function of an attempt makes its calls."""
-        self._scopes[call] = scope
+        self.scopes[call] = scope
 
     def check(self, call: Call) -> None:
         """Raise `Suspended` in a call that may not continue, so that it frees its permits and locks before `hold`."""
@@ -103,14 +104,14 @@ class Ending:
             await asyncio.wait([over], timeout=_LOOK_AGAIN_S)
 
     def _is_at_work(self, call: Call) -> bool:
-        if call.has_returned or (scope := self._scopes.get(call)) is None:
+        if call.has_returned or (scope := self.scopes.get(call)) is None:
             return True
         # A graph stops before its next nodes, and only the counts of the whole run show that.
         return not (only_waits(scope, list(self._suspension.waits)) or (scope.may_suspend and self._suspension.rests))
 
     def _is_nested(self, call: Call) -> bool:
         scope = call.caller.scope
-        return bool(scope.inside) and not set(scope.chain).isdisjoint(self._scopes.values())
+        return bool(scope.inside) and not set(scope.chain).isdisjoint(self.scopes.values())
 
     def _is_left(self, call: Call) -> bool:
         return self._suspension.is_ending and not self._is_nested(call)

@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from tallystick.runs.agent_step import Effect
     from tallystick.runs.limits.permits import Permits
     from tallystick.workflows.decorator import Workflow
+    from tallystick.workflows.hung_steps import HungSteps
 
 WAITING_S: Final = 2.0
 """How long a run may do nothing but wait before it gives up its worker."""
@@ -228,6 +229,12 @@ class Execution:
     @lazy
     def hold(self) -> Hold:
         return Hold(self.run, self._stored, self._people, self.waits, self.suspension, self.cancellation)
+
+    @lazy
+    def hung_steps(self) -> HungSteps:
+        from tallystick.workflows.hung_steps import HungSteps
+
+        return HungSteps(self._stored.epoch, self.control.ending, self.suspension, self.stop)
 
     @lazy
     def children(self) -> FailedChildren:

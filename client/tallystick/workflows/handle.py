@@ -357,6 +357,33 @@ class RunHandle[ResultT]:
         chosen = [] if from_call is None else [from_call.id if isinstance(from_call, RunCall) else from_call]
         await recorded("run.retry", [self._agent, self._id, *chosen], write)
 
+    async def end_step(self, call: RunCall | int | str | None = None) -> str:
+        """End a hung step, so that the run gets `StepEnded` from it. Return the step's id, without waiting for that.
+
+        The step gets no further attempt, and its effect may have happened. The error is stored like any other, so each
+        replay gets it too. If the run doesn't catch it, the run fails, and `retry` makes the step again. If the worker
+        is lost before it has stored the error, the step is made again as after any crash.
+
+        An async step is cancelled, as by `timeout_s`. Nothing can stop a plain function, so its thread stays, and may
+        still have its effect after the run has gone on. Its result is dropped, and it can make no further call. The
+        run's other steps get a minute to finish, and then a worker replays the run on a new thread.
+
+        Example:
+            await client.agent("imports").get_run("may").end_step()
+
+        Args:
+            call: A call from `calls`, its index or its id. The default is the innermost step that is in progress.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, no worker is executing that step now, or the worker is of 0.4.0 or before.
+            Invalid: The run is in several steps at once, so you have to choose one.
+        """
+        from tallystick.workflows.hung_steps import end_step
+
+        identity: JSON = [self._agent, self._id, call.id if isinstance(call, RunCall) else call]
+        ended = await recorded("run.end_step", identity, lambda _: end_step(self._store, self._agent, self._id, call))
+        return cast("str", ended)
+
     async def resolve(
         self, decision: Literal["keep", "repeat"], *, call: str | None = None, hold: str | None = None
     ) -> None:
@@ -661,6 +688,24 @@ async def unschedule(store: WorkflowStore, ref: common_pb2.AgentRef, name: str) 
         await store.write(lambda stub: stub.DeleteSchedule, request)
 
     await recorded("agent.unschedule", [ref.agent, name], write, target="schedules")
+
+
+async def change_schedule(
+    store: WorkflowStore, ref: common_pb2.AgentRef, name: str, change: Literal["pause", "resume", "trigger"]
+) -> ScheduleInfo:
+    """Pause, resume or trigger a schedule. A run that calls this does so once."""
+    check_text(name=name)
+    if change != "pause":
+        check_no_budget(f"the run of schedule {name!r}")
+
+    async def write(key: str) -> JSON:
+        number = workflow_pb2.ScheduleChange.Value(f"SCHEDULE_CHANGE_{change.upper()}")
+        request = workflow_pb2.ChangeScheduleRequest(agent=ref, name=name, change=number, actor=store.actor)
+        request.key = key or store.calls.runtime.new_key()
+        return (await store.write(lambda stub: stub.ChangeSchedule, request)).schedule.SerializeToString()
+
+    stored = await recorded(f"agent.{change}_schedule", [ref.agent, name], write, target="schedules")
+    return schedule_info(workflow_pb2.ScheduleInfo.FromString(cast("bytes", stored)))
 
 
 def converted_result(run: RunHandle[Any], stored: JSON) -> object:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from tallystick._model.digests import digest_of
+from tallystick._util.task_cancels import cancels_of
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.leases.worker_lease import ClaimedLease
@@ -25,6 +26,7 @@ from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.races.contestants import Contestant, unbeaten_contestants
+from tallystick.runs.retries.failures import cancels_of_task
 from tallystick.runs.retry import is_ordinary
 from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
 from tallystick.v1 import workflow_pb2
@@ -138,6 +140,8 @@ class Suspension:
         self._waits_at_cancel: set[Wait] = set()
         self._in_steps: dict[Scope, asyncio.Task[Any] | None] = {}
         self._async_steps: set[Scope] = set()
+        self._ended_steps: dict[Scope, tuple[TimeoutError, int]] = {}
+        """For each step that `end_step` has cancelled, its error and the cancels that its task had with that one."""
         self._open_loops: dict[object, int] = {}
         """The loops of frameworks, each with the number of its calls that have not returned."""
         self._on_hold: set[Scope] = set()
@@ -251,11 +255,15 @@ class Suspension:
 
     async def hold(self, scope: Scope) -> Suspended:
         """Keep the code around a call from going on, and return what the call raises once the run is suspended."""
-        self._on_hold.update(scope.chain)
-        if self._steps_changed:
-            self._steps_changed.set()
+        self.hold_around(scope)
         await asyncio.wait([self.over])
         return suspended()
+
+    def hold_around(self, scope: Scope, *inside: Scope) -> None:
+        """Let the code in and around a scope make no further call. `steps_have_ended` doesn't wait for those steps."""
+        self._on_hold.update(scope.chain, inside)
+        if self._steps_changed:
+            self._steps_changed.set()
 
     async def check_not_held(self, scope: Scope) -> None:
         """Let code that has got around a held call, as by a timeout, neither make another call nor end."""
@@ -398,15 +406,30 @@ class Suspension:
             self._async_steps.add(scope)
         try:
             return await work()
-        except asyncio.CancelledError:
-            if is_thread and self.over.done():
-                raise suspended() from None
+        except (Exception, asyncio.CancelledError) as cause:
+            if self.over.done():
+                if is_thread and isinstance(cause, asyncio.CancelledError):
+                    raise suspended() from None
+            elif (ended := self._ended_steps.get(scope)) and cancels_of_task() <= ended[1]:  # No other cancel has come.
+                scope.failures.interruption = ended[0]
+                raise ended[0] from cause
             raise
         finally:
+            if self._ended_steps and self._ended_steps.pop(scope, None) and (task := self._in_steps[scope]):
+                task.uncancel()
             del self._in_steps[scope]
             self._async_steps.discard(scope)
             if self._steps_changed:
                 self._steps_changed.set()
+
+    def end_step(self, scope: Scope, error: TimeoutError) -> bool:
+        """Cancel the work of a step, which then raises an error instead. Return False if it is not at work."""
+        task = self._in_steps.get(scope)
+        if task is None or scope in self._ended_steps or self.over.done():
+            return False
+        task.cancel()
+        self._ended_steps[scope] = error, cancels_of(task)
+        return True
 
     @contextmanager
     def reaching_store(self) -> Iterator[None]:

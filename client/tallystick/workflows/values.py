@@ -47,6 +47,10 @@ class WorkersLost(Exception):
     """Raised by `RunHandle.result` for a run that failed because it lost more workers than `max_recoveries`."""
 
 
+class StepEnded(TimeoutError):
+    """Raised by a step that an operator has ended with `RunHandle.end_step`. Its effect may have happened."""
+
+
 class TrialStopped(Exception):
     """The error of a trial that has come to a call which it may neither make nor take from its original.
 
@@ -226,7 +230,12 @@ class OutputEvent:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleInfo:
-    """A schedule. `due` is its next time, and `last_run` the id of the newest run that it has started, or ""."""
+    """A schedule.
+
+    Attributes:
+        due: its next time, which is in the year 9999 while it is paused.
+        last_run: the id of the newest run that it has started, or "".
+    """
 
     agent: str
     name: str
@@ -235,6 +244,7 @@ class ScheduleInfo:
     timezone: str
     due: datetime
     last_run: str
+    is_paused: bool = False
     tags: dict[str, str] = field(default_factory=dict)
     priority: int = 0
 
@@ -327,7 +337,8 @@ def schedule_info(schedule: workflow_pb2.ScheduleInfo) -> ScheduleInfo:
     """Convert a schedule."""
     names = schedule.agent, schedule.name, schedule.workflow
     times = schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms)
-    return ScheduleInfo(*names, *times, schedule.last_run, tags=tags_of(schedule.tags), priority=schedule.priority)
+    times = schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms)
+    return ScheduleInfo(*names, *times, schedule.last_run, schedule.is_paused)
 
 
 def worker_info(worker: workflow_pb2.WorkerInfo) -> WorkerInfo:

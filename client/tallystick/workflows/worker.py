@@ -292,6 +292,9 @@ class Worker:
                         execution.cancel()
                     if execution.number in self._asked_to_pause or not new.tells_pauses:
                         self._grant_pause(execution)
+                    for step in new.hung_steps:
+                        if step.run == execution.number:
+                            execution.hung_steps.end(step)
 
     def _grant_pause(self, execution: Execution) -> None:
         fence, pause = self._fences[execution], self._pauses.get(execution)

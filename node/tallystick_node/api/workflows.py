@@ -7,6 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
+from copy import replace
 from functools import partial
 from operator import attrgetter
 from typing import Final
@@ -25,7 +26,7 @@ from tallystick_node.api.headers import Headers
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import MAIN, Target
-from tallystick_node.core.workflows import budgets, chains, inbox, lineage, output, records, runs, schedules
+from tallystick_node.core.workflows import budgets, chains, hung_steps, inbox, lineage, output, records, runs, schedules
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
@@ -248,6 +249,13 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         return await self._submit(command, context)
 
     @calls.unary
+    async def EndHungStep(self, request: pb.EndHungStepRequest, context: Context) -> pb.RunResponse:
+        target, now = _target(request.agent), self._log.unix_ms()
+        return await self._submit(
+            hung_steps.EndHungStep(now, target, request.id, request.step, request.attempt), context
+        )
+
+    @calls.unary
     async def ResumeRuns(self, _request: pb.ResumeRunsRequest, context: Context) -> pb.ResumeRunsResponse:
         done = await self._log.submit(runs.ResumeRuns(self._log.unix_ms()), calls.timeout_s(context), RunsResult)
         return pb.ResumeRunsResponse(header=self._headers.make(), was_paused=not done.replayed)
@@ -305,6 +313,19 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         return await self._submit_schedule(command, context)
 
     @calls.unary
+    async def ChangeSchedule(self, request: pb.ChangeScheduleRequest, context: Context) -> pb.ScheduleResponse:
+        target, change = _target(request.agent), _member(schedules.Change, request.change)
+        is_resumed = change is schedules.Change.RESUME
+        now = await self._known_unix_ms(context) if is_resumed else self._log.unix_ms()
+        actor = calls.actor(context, request.actor)
+        command = schedules.ChangeSchedule(now, target, request.name, change, request.key, actor)
+        command.check()
+        if is_resumed and (found := self._read(lambda: self._rows.schedule(target, request.name))):
+            due_unix_ms = next_time_unix_ms(found.cron, found.timezone, now)
+            command = replace(command, cron=found.cron, timezone=found.timezone, due_unix_ms=due_unix_ms)
+        return await self._submit_schedule(command, context)
+
+    @calls.unary
     async def ListSchedules(self, request: pb.ListSchedulesRequest, context: Context) -> pb.ListSchedulesResponse:
         checks.check_name("namespace", request.namespace)
         limit, after = page_items("limit", request.limit), (request.after_agent, request.after_name)
@@ -337,21 +358,21 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         subjects, news = subjects_of(work, holder), pb.WatchWorkResponse()
         sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
         clock, sent_s = asyncio.get_running_loop().time, 0.0
-        pause_changes, asked = -1, list[int]()
+        changes, asked = (-1, -1), pb.WatchWorkResponse()
         while True:
             if seat.has_news and sent is not None:  # Before any look, so that its answer overlaps with the commit.
                 yield self._to_send(news, seat)
             if version != self._log.version:
                 work = _work(request.work, version := self._log.version)
-            if pause_changes != self._changes.pause_changes:  # A later claim says itself whether a pause is asked for.
-                pause_changes = self._changes.pause_changes
-                asked = self._read(partial(self._asked_to_pause, work, holder))
+            # A later claim says itself whether a pause is asked for, and has no hung steps yet.
+            if changes != (changes := (self._changes.pause_changes, self._rows.hung_step_changes)):
+                asked = self._read(partial(self._asked_of_worker, work, holder))
             now = self._log.unix_ms()
             until_unix_ms = now if self._log.knows_time else 0
             first, news = self._read(partial(self._look_for_work, request, work, until_unix_ms, now))
             has_work = seat.has_work = news.has_work
-            news.asked_to_pause.extend(asked)
-            state = (news.SerializeToString(), first if has_work else None, asked and pause_changes)
+            news.MergeFrom(asked)
+            state = (news.SerializeToString(), first if has_work else None, changes if asked.asked_to_pause else None)
             if state != sent or clock() - sent_s >= PROGRESS_S / 2 or (has_work and now >= repeat_unix_ms):
                 repeat_s = _REPEAT_WORK_S if state != sent else min(2 * repeat_s, 3600)
                 sent, repeat_unix_ms = state, now + round(repeat_s * 1000)
@@ -385,8 +406,16 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             tells_pauses=True,
         )
 
-    def _asked_to_pause(self, work: Work, holder: str) -> list[int]:
-        return [run.number for run in self._rows.running_of(holder) if work.covers(run) and self._has_pause(run)]
+    def _asked_of_worker(self, work: Work, holder: str) -> pb.WatchWorkResponse:
+        running = [run for run in self._rows.running_of(holder) if work.covers(run)]
+        return pb.WatchWorkResponse(
+            asked_to_pause=[run.number for run in running if self._has_pause(run)],
+            hung_steps=[
+                pb.HungStep(run=run.number, **each._asdict())
+                for run in running
+                for each in hung_steps.hung_steps_of(self._rows, run.number)
+            ],
+        )
 
     def _has_pause(self, run: RunRecord) -> bool:
         return self._is_held(Target(run.namespace, pause_request(run.agent, MAIN)))
@@ -631,7 +660,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         return response
 
     async def _submit_schedule(
-        self, command: schedules.SetSchedule | schedules.DeleteSchedule, context: Context
+        self, command: schedules.SetSchedule | schedules.DeleteSchedule | schedules.ChangeSchedule, context: Context
     ) -> pb.ScheduleResponse:
         schedule = (await self._log.submit(command, calls.timeout_s(context), schedules.ScheduleResult)).schedule
         return pb.ScheduleResponse(header=self._headers.make(), schedule=schedule and self._schedule(schedule))
@@ -777,6 +806,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
             timezone=schedule.timezone,
             due_unix_ms=schedule.due_unix_ms,
             last_run=last.id if last else "",
+            is_paused=schedule.due_unix_ms == schedules.PAUSED_UNIX_MS,
             tags=schedule.tags,
             priority=schedule.priority,
         )
@@ -807,7 +837,7 @@ def _lacks_journal(work: pb.Work, version: int) -> bool:
     return not work.has_journal and version >= Since.JOURNALED_RUNS
 
 
-def _member[E: (runs.IfBusy, RunStatus, records.OutputKind)](kind: type[E], number: int) -> E:
+def _member[E: (runs.IfBusy, RunStatus, records.OutputKind, schedules.Change)](kind: type[E], number: int) -> E:
     try:
         return kind(number)
     except ValueError:

@@ -191,7 +191,9 @@ def draw_schedules(view: View) -> None:
         with ui.element().classes("ts-row ts-close"):
             link(schedule.agent, paths.agent_path(view.namespace, schedule.agent))
             text(formats.line(schedule.workflow))
-            muted(f"due {formats.clock(schedule.due)}").classes("ts-small q-ml-auto")
+            muted("paused" if schedule.is_paused else f"due {formats.clock(schedule.due)}").classes(
+                "ts-small q-ml-auto"
+            )
         muted(f"{schedule.name}: {schedule.cron} ({schedule.timezone or 'UTC'})").classes("ts-small")
 
     with card("Schedules") as box:

@@ -286,6 +286,9 @@ INBOX_MESSAGES: Final = 1000
 SCHEDULES: Final = 100
 """Schedules of one agent."""
 
+HUNG_STEPS: Final = 100
+"""Requests to end a step that a run remembers, for its worker and so that a repeated request changes nothing."""
+
 CRON_BYTES: Final = 200
 """Length of the cron text and of the time zone of a schedule."""
 

@@ -40,6 +40,7 @@ from tallystick_node.core.types import Applied, Refusal
 from tallystick_node.core.workflows import (
     chains,
     conditions,
+    hung_steps,
     inbox,
     output,
     permits,
@@ -192,6 +193,8 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(schedules.SetSchedule, schedules.set_schedule, tags=Since.TAGS, priority=Since.TAGS),
         _command(schedules.DeleteSchedule, schedules.delete),
         _command(schedules.FireSchedule, schedules.fire),
+        _command(schedules.ChangeSchedule, schedules.change, Since.OPERATED_RUNS),
+        _command(hung_steps.EndHungStep, hung_steps.end, Since.OPERATED_RUNS),
         _command(permits.AskPermit, permits.ask),
         _command(permits.ReleasePermit, permits.release),
         _command(permits.SetAwaitedRuns, permits.set_awaited),

@@ -202,6 +202,7 @@ CASES: list[Case] = [
     # Workflows
     *_cases("GetRun FollowRun WatchInbox", ONE, named("read", "one")),
     *_cases("StartRun CancelRun RetryRun SetSchedule DeleteSchedule SuspendRun EndRun", ONE, named("write", "one")),
+    *_cases("ChangeSchedule EndHungStep", ONE, named("write", "one")),
     *_cases(
         "StartRun", {**ONE, "parent": {"agent": "two"}}, named("write", "one"), named("write", "two"), variant="child"
     ),

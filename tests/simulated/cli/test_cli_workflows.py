@@ -19,6 +19,7 @@ from tallystick_node.cli import main
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError, ExitCode, failure_for
 from tallystick_node.cli.run.check import _report
+from tests.simulated.workflows import test_hung_steps as hung_steps
 from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
 from tests.simulated.workflows.held_runs import changing, code, deploy, held, hold_of, paying, result_of, waiting
 
@@ -204,6 +205,27 @@ async def test_schedules_are_listed_and_nothing_is_held(cluster, client, says):
     assert record["due"].endswith(":00:00.000Z")
     assert (await says(cluster, "schedule", "list")).out.count("Europe/Berlin") == 2
     assert json.loads((await says(cluster, "run", "resume", "--json")).out) == {"were_held": False}
+
+
+@simulated()
+async def test_a_schedule_is_paused_triggered_and_resumed(cluster, client, says):
+    await client.agent("a").schedule("daily", echo, cron="@daily")
+    assert "is paused" in (await says(cluster, "schedule", "pause", "a", "daily")).out
+    assert "paused" in (await says(cluster, "schedule", "list")).out
+    started = (await says(cluster, "schedule", "trigger", "a", "daily")).out.strip()
+    (record,) = records(await says(cluster, "schedule", "list", "--json"))
+    assert (record["is_paused"], record["due"], record["last_run"]) == (True, None, started)
+    assert json.loads((await says(cluster, "schedule", "resume", "a", "daily", "--json")).out)["is_paused"] is False
+
+
+@simulated()
+async def test_a_hung_step_is_ended(cluster, client, says):
+    run = await client.agent("a").start(hung_steps.fails, id="r1")
+    async with client.worker(hung_steps.fails):
+        await hung_steps.open_steps(run)
+        assert "hung-plain" in (await says(cluster, "run", "end-step", "a", "r1", "0")).out
+        with pytest.raises(tallystick.StepEnded):
+            await run.result()
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ RECORD_THEMSELVES = {
         "sleep",
         "start",
         "unschedule",
+        *(f"{each}_schedule" for each in ("pause", "resume", "trigger")),
     ),
 }
 CALL_WRAPPED_METHODS = {"get_state", "history", "rehydrate", "rehydrate_as"}

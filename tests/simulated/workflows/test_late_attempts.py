@@ -54,6 +54,29 @@ async def test_a_delayed_unschedule_keeps_a_later_schedule(cluster, client, monk
 
 
 @simulated()
+async def test_a_delayed_pause_keeps_a_resumed_schedule_going(cluster, client, monkeypatch):
+    agent = client.agent("a")
+    await agent.schedule("daily", greet, cron="@daily")
+    deliver = delay_first(client, monkeypatch, lambda name, _: name == "ChangeScheduleRequest")
+    await agent.pause_schedule("daily")
+    await agent.resume_schedule("daily")
+    assert not (await deliver()).schedule.is_paused
+
+
+@simulated()
+async def test_a_delayed_trigger_finds_the_run_that_it_has_started(cluster, client, monkeypatch):
+    agent = client.agent("a")
+    await agent.schedule("daily", greet, cron="@daily")
+    deliver = delay_first(client, monkeypatch, lambda name, _: name == "ChangeScheduleRequest")
+    runs = []
+    for _ in range(2):
+        runs.append(await agent.trigger_schedule("daily"))
+        await runs[-1].cancel()
+    assert (await deliver()).schedule.last_run == runs[0].id
+    assert len([each async for each in client.runs()]) == 2
+
+
+@simulated()
 async def test_a_delayed_claim_costs_no_run_a_recovery(cluster, client, monkeypatch):
     deliver = delay_first(client, monkeypatch, lambda name, request: name == "ClaimRunsRequest" and request.limit)
     assert await client.agent("first").run(greet) == "hello"

@@ -11,7 +11,7 @@ import tallystick
 from tallystick import Invalid
 from tallystick.runs.pitfalls import warn_once
 from tallystick_node.services.cron import next_time_unix_ms
-from tests.simulated.workflows.harness import happened, simulated
+from tests.simulated.workflows.harness import happened, simulated, waiting_run
 
 
 @tallystick.workflow
@@ -102,3 +102,73 @@ def test_times_follow_the_time_zone(cron, after, wanted):
 def test_a_mistake_is_named(cron, timezone):
     with pytest.raises(Invalid, match="is not a"):
         next_time_unix_ms(cron, timezone, 0)
+
+
+@pytest.mark.slow
+@simulated(nodes=3)
+async def test_a_pause_outlasts_deploys_and_restarts_and_its_times_are_not_made_up(cluster, client):
+    agent = client.agent("a")
+    await agent.schedule("hourly", tick, "old", cron="15 * * * *")
+    assert (await agent.pause_schedule("hourly")).is_paused
+    for cron in ("15 * * * *", "30 * * * *"):
+        assert (await agent.schedule("hourly", tick, "new", cron=cron)).is_paused
+    cluster.kill("a")
+    await cluster.start("a")
+    async with client.worker(tick):
+        await asyncio.sleep(3 * 3600)
+        assert [each.is_paused async for each in client.schedules()] == [True]
+        resumed = await agent.resume_schedule("hourly")
+        assert (resumed.is_paused, resumed.due.minute, happened) == (False, 30, [])
+        assert await agent.resume_schedule("hourly") == resumed
+        await asyncio.sleep(3600)
+    assert happened == [("new", 30, 0)]
+
+
+@tallystick.workflow
+async def when_scheduled(agent, name):
+    return [name, abs((await agent.now() - tallystick.current_run().scheduled).total_seconds()) < 60]
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+@simulated()
+async def test_a_trigger_starts_one_run_and_leaves_the_times(cluster, client, is_paused):
+    agent = client.agent("a")
+    before = await agent.schedule("yearly", when_scheduled, "x", cron="@yearly")
+    before = await agent.pause_schedule("yearly") if is_paused else before
+    run = await agent.trigger_schedule("yearly")
+    with pytest.raises(tallystick.Conflict) as refused:
+        await agent.trigger_schedule("yearly")
+    assert (refused.value.reason, refused.value.metadata["run"]) == ("RUN_CONFLICT", run.id)
+    async with client.worker(when_scheduled):
+        assert (await run.result(), (await run.info()).schedule) == (["x", True], "yearly")
+        assert (second := await agent.trigger_schedule("yearly")).id != run.id
+    [after] = [each async for each in client.schedules()]
+    assert (after.due, after.is_paused, after.last_run) == (before.due, is_paused, second.id)
+
+
+@pytest.mark.parametrize("change", ["pause", "resume", "trigger"])
+@simulated()
+async def test_a_schedule_that_does_not_exist_cannot_be_changed(cluster, client, change):
+    with pytest.raises(tallystick.NotFound) as refused:
+        await getattr(client.agent("a"), f"{change}_schedule")("none")
+    assert refused.value.reason == "SCHEDULE_NOT_FOUND"
+    assert [each async for each in client.agents()] == []
+
+
+@tallystick.workflow
+async def operator(agent):
+    run = await agent.client.agent("b").trigger_schedule("yearly")
+    await agent.client.agent("b").pause_schedule("yearly")
+    await agent.receive()
+    return run.id
+
+
+@simulated()
+async def test_a_replay_does_not_change_a_schedule_again(cluster, client):
+    await client.agent("b").schedule("yearly", tick, "x", cron="@yearly")
+    async with client.worker(operator, tick):
+        run = await waiting_run(client, operator)
+        await client.agent("b").resume_schedule("yearly")
+        await run.send("go")
+        started = await run.result()
+    assert [(each.is_paused, each.last_run) async for each in client.schedules()] == [(False, started)]

@@ -51,6 +51,7 @@ from tallystick_node.core.types import LogRecord, RememberedKey, Target
 from tallystick_node.core.workflows import (
     chains,
     conditions,
+    hung_steps,
     inbox,
     output,
     permits,
@@ -247,6 +248,8 @@ SAMPLES = [
         priority=3,
     ),
     schedules.DeleteSchedule(7, AGENT, "daily", "key"),
+    schedules.ChangeSchedule(7, AGENT, "daily", 2, "key", "actor", "@daily", "UTC", 9),
+    hung_steps.EndHungStep(7, AGENT, "id", "step", 2),
     schedules.FireSchedule(7, AGENT, "daily", 2, 3, has_trace=True),
 ]
 """One command of each kind, with every field set."""

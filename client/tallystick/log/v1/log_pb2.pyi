@@ -210,6 +210,8 @@ class Command(_message.Message):
     SET_SCHEDULE_FIELD_NUMBER: _builtins.int
     DELETE_SCHEDULE_FIELD_NUMBER: _builtins.int
     FIRE_SCHEDULE_FIELD_NUMBER: _builtins.int
+    CHANGE_SCHEDULE_FIELD_NUMBER: _builtins.int
+    END_HUNG_STEP_FIELD_NUMBER: _builtins.int
     WAKE_RUNS_FIELD_NUMBER: _builtins.int
     PASS_ON_CHANGES_FIELD_NUMBER: _builtins.int
     ASK_PERMIT_FIELD_NUMBER: _builtins.int
@@ -333,6 +335,10 @@ class Command(_message.Message):
     @_builtins.property
     def fire_schedule(self) -> Global___FireSchedule: ...
     @_builtins.property
+    def change_schedule(self) -> Global___ChangeSchedule: ...
+    @_builtins.property
+    def end_hung_step(self) -> Global___EndHungStep: ...
+    @_builtins.property
     def wake_runs(self) -> Global___WakeRuns: ...
     @_builtins.property
     def pass_on_changes(self) -> Global___PassOnChanges: ...
@@ -402,6 +408,8 @@ class Command(_message.Message):
         set_schedule: Global___SetSchedule | None = ...,
         delete_schedule: Global___DeleteSchedule | None = ...,
         fire_schedule: Global___FireSchedule | None = ...,
+        change_schedule: Global___ChangeSchedule | None = ...,
+        end_hung_step: Global___EndHungStep | None = ...,
         wake_runs: Global___WakeRuns | None = ...,
         pass_on_changes: Global___PassOnChanges | None = ...,
         ask_permit: Global___AskPermit | None = ...,
@@ -410,13 +418,13 @@ class Command(_message.Message):
         serve_waiters: Global___ServeWaiters | None = ...,
         access: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "continue_run", b"continue_run", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "change_schedule", b"change_schedule", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "continue_run", b"continue_run", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_hung_step", b"end_hung_step", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "continue_run", b"continue_run", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "ask_permit", b"ask_permit", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "change_schedule", b"change_schedule", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "continue_run", b"continue_run", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_hung_step", b"end_hung_step", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pass_on_changes", b"pass_on_changes", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "release_permit", b"release_permit", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "renew_runs", b"renew_runs", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "return_runs", b"return_runs", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "serve_waiters", b"serve_waiters", "set_access", b"set_access", "set_awaited_runs", b"set_awaited_runs", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "store_step", b"store_step", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact", "wake_runs", b"wake_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__access: _TypeAlias = _typing.Literal["access"]  # noqa: Y015
     _WhichOneofArgType__access: _TypeAlias = _typing.Literal["_access", b"_access"]  # noqa: Y015
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "store_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "renew_runs", "return_runs", "suspend_run", "end_run", "continue_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "wake_runs", "pass_on_changes", "ask_permit", "release_permit", "set_awaited_runs", "serve_waiters"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "store_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "renew_runs", "return_runs", "suspend_run", "end_run", "continue_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule", "change_schedule", "end_hung_step", "wake_runs", "pass_on_changes", "ask_permit", "release_permit", "set_awaited_runs", "serve_waiters"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__access) -> _WhichOneofReturnType__access | None: ...
@@ -2929,6 +2937,80 @@ class DeleteSchedule(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteSchedule: _TypeAlias = DeleteSchedule  # noqa: Y015
+
+@_typing.final
+class ChangeSchedule(_message.Message):
+    """Since version 9."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    CRON_FIELD_NUMBER: _builtins.int
+    TIMEZONE_FIELD_NUMBER: _builtins.int
+    DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    change: _builtins.int
+    key: _builtins.str
+    actor: _builtins.str
+    cron: _builtins.str
+    timezone: _builtins.str
+    due_unix_ms: _builtins.int
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        name: _builtins.str = ...,
+        change: _builtins.int = ...,
+        key: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        cron: _builtins.str = ...,
+        timezone: _builtins.str = ...,
+        due_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "change", b"change", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "key", b"key", "name", b"name", "target", b"target", "timezone", b"timezone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeSchedule: _TypeAlias = ChangeSchedule  # noqa: Y015
+
+@_typing.final
+class EndHungStep(_message.Message):
+    """Since version 9."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    step: _builtins.str
+    attempt: _builtins.int
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        id: _builtins.str = ...,
+        step: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "id", b"id", "step", b"step", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndHungStep: _TypeAlias = EndHungStep  # noqa: Y015
 
 @_typing.final
 class FireSchedule(_message.Message):

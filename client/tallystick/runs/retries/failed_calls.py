@@ -40,7 +40,10 @@ FALLBACK_WARNING: Final = (
     "call, so check whether both the call and a fallback for it have happened"
 )
 
-_UNDOING: Final = frozenset({"run.cancel", "run.retry", "run.resolve", "agent.schedule", "agent.unschedule"})
+_UNDOING: Final = frozenset({
+    "run.cancel", "run.retry", "run.resolve", "run.end_step", "agent.schedule", "agent.unschedule",
+    "agent.pause_schedule", "agent.resume_schedule", "agent.trigger_schedule",
+})  # fmt: skip
 
 logger = logging.getLogger(__name__)
 

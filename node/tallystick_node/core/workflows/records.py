@@ -200,6 +200,8 @@ class Mark(enum.IntEnum):
     """The digest of the options with which it was started."""
     MET = 40
     """One for each condition that was met: its text, with the time in the place of its last field."""
+    HUNG_STEPS = 63
+    """The fields of each `HungStep` whose end was asked for."""
     UPLOADED_AT = 23
     """The times at which it has last stored chunks."""
     UPLOADED = 31
@@ -620,6 +622,10 @@ class WorkflowTables(Protocol):
     def save_message(self, message: Message) -> None: ...
 
     def remove_message(self, message: Message) -> None: ...
+
+    def save_hung_steps(self, run: RunRecord, numbers: Sequence[int]) -> None:
+        """Save that mark, and tell the run's worker."""
+        ...
 
     def schedule(self, target: Target, name: str) -> Schedule | None: ...
 

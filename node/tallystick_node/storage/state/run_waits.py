@@ -10,7 +10,7 @@ from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import Mark, RunRecord, RunStatus, Wait, WaitKind
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER
-from tallystick_node.storage.state.workflow_rows import AGENT, WorkflowRows
+from tallystick_node.storage.state.workflow_rows import AGENT, WorkerNews, WorkflowRows
 from tallystick_node.storage.state.workflow_schema import Stage, save_stage
 
 _UNTIL: Final = "substr(run_waits.name, instr(run_waits.name, '|') + 1)"
@@ -44,6 +44,9 @@ class RunWaits(WorkflowRows):
             " AND number > ? AND number <= ? ORDER BY number LIMIT ?"
         )
         return [row[0] for row in self._sql.rows(query, (parent, after, upto, limit))]
+
+    hung_step_changes = 0
+    """Rises with each `save_hung_steps`, so that the streams of workers look for those marks only then."""
 
     def waits(self, number: int) -> Sequence[Wait]:
         rows = self._look_up("run_waits", f"WHERE {_WAITS} ORDER BY kind, name", number)
@@ -121,6 +124,11 @@ class RunWaits(WorkflowRows):
             self._delete("run_waits", "run = ? AND kind = ?", run.number, int(kind))
         if numbers:
             self._put("run_waits", (run.number, int(kind), " ".join(map(str, numbers)), run.namespace))
+
+    def save_hung_steps(self, run: RunRecord, numbers: Sequence[int]) -> None:
+        self.save_mark(run, Mark.HUNG_STEPS, numbers)
+        self.hung_step_changes += 1
+        self._note(run.target, [WorkerNews(run.workflow, is_for_all=True)])
 
     def link_to_ancestor(self, run: RunRecord) -> None:
         if not self._linked_from(run.namespace, run.number):
