@@ -83,7 +83,7 @@ def usage(reported: object = None, /, **numbers: float | Decimal | None) -> None
     not that figure, the step fails with `UNCOUNTED_USAGE`. So it does if it runs a framework's agent without its
     adapter, and reports nothing. A framework's adapter reports `total_tokens` only if a budget names it.
 
-    Each run in a chain of successors has the sums of all the runs after it. If you delete an agent in the middle,
+    If each run starts the next, each has the sums of all the runs after it. If you delete an agent in the middle,
     earlier runs that have ended keep their sums, but may miss what is used from then on.
 
     Example:

@@ -132,6 +132,7 @@ class Output:
     def __init__(self) -> None:
         self.usage: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._passages: list[tuple[str, list[str]]] = []
+        self._link = workflow_pb2.RunLink()
 
     @property
     def text(self) -> str:
@@ -154,11 +155,19 @@ class Output:
                 newest_whole = max(newest_whole, first[key])
         return "\n\n".join("".join(each).rstrip("\n") for each in paragraphs)
 
+    def follow(self, link: workflow_pb2.RunLink) -> None:
+        """Count only the usage of this link of a chain, since the steps of earlier ones aren't shown."""
+        if link.number != self._link.number:
+            self._link = link
+            self.usage.clear()
+
     def add(self, event: workflow_pb2.OutputEvent) -> None:
         """Take the next event."""
         step = event.step if event.attempt else ""
         if event.kind == workflow_pb2.OUTPUT_KIND_USAGE:
-            self.usage[step].update(cast("dict[str, Any]", decode(event.value)))
+            if not 0 < event.seq <= self._link.outputs:
+                figures = cast("dict[str, Any]", decode(event.value))
+                self.usage[step.removeprefix(f"{self._link.number}/")].update(figures)
         elif event.kind == workflow_pb2.OUTPUT_KIND_RESET:
             self._passages = [each for each in self._passages if each[0] != step]
         elif event.kind == workflow_pb2.OUTPUT_KIND_VALUE and (value := decode(event.value)) != "":
@@ -173,6 +182,7 @@ async def follow_output(client: Client, agent: str, run_id: str) -> AsyncGenerat
     request = workflow_pb2.FollowRunRequest(agent=store.ref(agent), id=run_id, wants_output=True)
     async with aclosing(store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)) as stream:
         async for response in stream:
+            output.follow(response.run.link)
             for event in response.output:
                 request.after_seq = event.seq
                 output.add(event)

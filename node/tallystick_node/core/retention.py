@@ -464,9 +464,9 @@ def find_holds(tables: Tables, log: LogRecord) -> list[Hold]:
 
 
 def begun_runs(tables: Tables, target: Target) -> list[RunRecord]:
-    """Return the runs of an agent that a worker has claimed, and that haven't ended."""
+    """Return the runs of an agent that haven't ended, and whose present link a worker has claimed."""
     unended = tables.workflows.unended(target, limits.QUEUED_RUNS) if tables.workflows.exist else ()
-    return [run for run in unended if run.claims]
+    return [run for run in unended if run.started_unix_ms]
 
 
 def _resumed_turn(tables: Tables, log: LogRecord) -> int | None:

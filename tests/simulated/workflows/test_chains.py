@@ -11,9 +11,10 @@ from pydantic import BaseModel
 import tallystick
 from tallystick import Compacted, Invalid, Reason, RunCancelled, TrialStopped, testing
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows import output
+from tallystick.workflows import output, run_claims
 from tallystick.workflows.store import WorkflowStore
 from tallystick_node.consensus.replica import Replica
+from tallystick_node.console.workflows import follow_output
 from tallystick_node.core.workflows import chains
 from tallystick_node.versions import Since
 from tests.simulated.workflows.harness import (
@@ -384,3 +385,70 @@ async def test_a_trial_stops_where_the_run_would_continue(cluster, client):
         with pytest.raises(TrialStopped):
             await trial.result()
     assert [(await each.info()).continuations for each in (run, trial)] == [0, 0] and happened == [1]
+
+
+@tallystick.workflow
+async def claim_and_continue(agent):
+    await agent.claim("plan", "tasks", "t")
+    await agent.continue_as(listen, [])
+
+
+@pytest.mark.slow
+@simulated(contexts=True)
+async def test_a_link_loses_its_tasks_even_if_its_worker_dies_before_it_releases_them(cluster, client, monkeypatch):
+    monkeypatch.setattr(run_claims._Held, "run_has_ended", lambda held, is_cut: asyncio.sleep(0))
+    async with client.context("plan") as plan, client.worker(claim_and_continue, listen):
+        await is_in_link(await client.agent("a").start(claim_and_continue), 1)
+        await plan.board("tasks").claim("t")
+
+
+@tallystick.step(name="link-once", once_per="number")
+async def once(number, *, effect_key):
+    happened.append(number)
+
+
+@tallystick.workflow
+async def with_lasting_steps(agent, number):
+    await once(number)
+    await once(number + 1)
+    await agent.append(tallystick.ops.increment("/links"))
+    await agent.ask("Go on?", id="go-on")
+    if number < 2:
+        await agent.continue_as(with_lasting_steps, number + 1)
+    return await agent.get_state()
+
+
+@pytest.mark.slow
+@simulated()
+async def test_each_link_asks_and_writes_anew_and_a_step_with_once_per_happens_once(cluster, client):
+    async with client.worker(with_lasting_steps):
+        run = await client.agent("a").start(with_lasting_steps, 0)
+        for number in range(3):
+            await is_in_link(run, number)
+            await has_status(run, "waiting")
+            [question] = [each async for each in client.questions()]
+            await client.answer(question, True)
+        assert await run.result() == {"links": 3}
+    assert happened == [0, 1, 2, 3]
+
+
+@simulated()
+async def test_the_console_shows_the_text_of_all_links_and_the_usage_of_the_newest(cluster, client):
+    async with client.worker(count):
+        await (run := await client.agent("a").start(count, 1)).result()
+    *_, shown = [each async for each in follow_output(client, "a", run.id)]
+    prefix = (await run.info()).steps_prefix
+    assert shown.text.split() == ["link", "step"] * 2
+    assert {prefix + step: usage for step, usage in shown.usage.items()} == {(await run.calls())[-1].id: {"dollars": 1}}
+
+
+@simulated()
+async def test_retention_does_not_wait_for_a_successor_that_has_not_begun(cluster, client):
+    agent = client.agent("a")
+    await agent.update({"n": 1})
+    await agent.update({"n": 2})
+    async with client.worker(hand_over):
+        await is_in_link(await agent.start(hand_over), 1)
+    await agent.compact(before=2)
+    with pytest.raises(Compacted):
+        await agent.read(seq=0)
