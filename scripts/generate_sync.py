@@ -74,7 +74,7 @@ NARROWED: Final = frozenset({("MapView", "update")})
 """Methods that take less than those of the collection do."""
 LOOSE: Final = {("ListView", "__setitem__"): "index, assignment"}
 """Overloaded methods whose pairs of types their own signature cannot say."""
-OVERLOADED: Final = frozenset(("Agent", name) for name in ("ask", "run", "schedule", "start"))
+OVERLOADED: Final = frozenset(("Agent", name) for name in ("ask", "continue_as", "run", "schedule", "start"))
 """Methods whose overloads take arguments that mypy can't match with their own signature."""
 BASES: Final = (("tallystick.contexts.views.root", "View"),)
 """Base classes, whose public methods the twins of their subclasses have too."""
@@ -347,7 +347,7 @@ def _returned(annotation: ast.expr, inner: str, used: set[str]) -> tuple[str, st
         used.update(_names(annotation.slice) if isinstance(annotation, ast.Subscript) else ())
         return _TWINS[name] + text.removeprefix(name), f"return {_TWINS[name]}(self._portal, {inner})"
     used.update(_names(annotation))
-    return text, inner if text == "None" else f"return {inner}"
+    return text, inner if text in ("None", "NoReturn") else f"return {inner}"
 
 
 def _signature(node: Function, used: set[str]) -> str:

@@ -2233,7 +2233,9 @@ class SyncAgent:
     @overload
     def continue_as(self, workflow: str, /, *args: object, **kwargs: object) -> NoReturn: ...
 
-    def continue_as(self, workflow: Workflow[Any] | str, /, *args: object, **kwargs: object) -> NoReturn:
+    def continue_as(  # type: ignore[misc]
+        self, workflow: Workflow[Any] | str, /, *args: object, **kwargs: object
+    ) -> NoReturn:
         """In a workflow of this agent, end the function, and let the run continue as a new call of a workflow.
 
         The successor begins with an empty history, so such a chain can make any number of calls. One write ends this
@@ -2260,7 +2262,7 @@ class SyncAgent:
         Raises:
             Invalid: The calling code is in a step or a tool, or belongs to no workflow of this agent.
         """
-        return self._portal.run(self._inner.continue_as(workflow, *args, **kwargs))
+        self._portal.run(self._inner.continue_as(workflow, *args, **kwargs))
 
     def get_run(self, id: Key) -> SyncRunHandle[Any]:
         """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""

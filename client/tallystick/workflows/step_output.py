@@ -214,7 +214,7 @@ class StepOutput:
         with scope.order.looking():
             if scope not in self._earlier:
                 await self._output.flush()
-                self._earlier[scope] = await self._store.emitted(self._stored.agent, self._stored.id)
+                self._earlier[scope] = await self._store.emitted(self._stored)
             events = self._earlier[scope]
         steps = set(
             map(self._label, [call.name, *(each.name for each in scope.run.replay.stored.made_in([call.name]))])
@@ -224,7 +224,7 @@ class StepOutput:
     async def earlier_steps_with_text(self) -> set[str]:
         """Return the names of the calls with text, if earlier executions have left output. It is read only once."""
         if self._earlier_steps_with_text is None:
-            events = await self._store.emitted(self._stored.agent, self._stored.id) if self._has_earlier else []
+            events = await self._store.emitted(self._stored) if self._has_earlier else []
             self._earlier_steps_with_text = {self._prefix + each.step.removeprefix(self._link) for each in events}
         return self._earlier_steps_with_text
 

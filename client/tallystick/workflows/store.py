@@ -217,7 +217,8 @@ class WorkflowStore:
             if not (stored and (former := arguments.as_stored(stored, arguments.former_identities()))):
                 raise
             started = await self.start_with_texts(request, *self.texts_of(former))
-        if own and started.replayed and replaced_marks(classes_of(await self._arguments_of(request)), own):
+        is_first_link = started.replayed and not started.run.link.number  # A successor has replaced the arguments.
+        if own and is_first_link and replaced_marks(classes_of(await self._arguments_of(request)), own):
             raise Invalid(
                 f"agent {request.agent.agent!r} already has a run {request.id!r} whose arguments have the same JSON, "
                 "but another class",
@@ -261,7 +262,11 @@ class WorkflowStore:
                 known = await self.get(request.agent.agent, request.id)
                 found = await self.values.load(known.run.arguments, None)
                 forms = found, dumps(without_details(as_written(found)))
-                if known.run.workflow == request.workflow and dumps(as_written(text)) in forms:
+                if (
+                    known.run.workflow == request.workflow
+                    and not known.run.link.number
+                    and dumps(as_written(text)) in forms
+                ):
                     return known
         return None
 
@@ -364,7 +369,8 @@ class WorkflowStore:
         steps = self.calls.client.agent(run.agent).steps.list(prefix=prefix_of_delays(run.token), results=True)
         notes: dict[str, Any] = {step.name: step.result async for step in steps if isinstance(step.result, dict)}
         replaced = {name for note in notes.values() for name in note.get("names", ())}
-        current = [note for name, note in notes.items() if name not in replaced and note.get("retries") == run.retries]
+        retries = run.retries - run.link.retries
+        current = [note for name, note in notes.items() if name not in replaced and note.get("retries") == retries]
         for note in current:
             until_unix_ms = note.get("until_unix_ms", 0)
             # A later pause may be that of a step which has been cancelled.
@@ -373,9 +379,10 @@ class WorkflowStore:
                 return f"{note['why']} {to_time(until_unix_ms):%Y-%m-%d %H:%M:%S} UTC"
         return ""
 
-    async def emitted(self, agent: str, run_id: str) -> list[workflow_pb2.OutputEvent]:
-        """Return the values that the output of a run has by now."""
-        request = workflow_pb2.FollowRunRequest(agent=self.ref(agent), id=run_id, wants_output=True)
+    async def emitted(self, run: workflow_pb2.RunInfo) -> list[workflow_pb2.OutputEvent]:
+        """Return the values that the present link of a run has emitted by now."""
+        ref, after_seq = self.ref(run.agent), run.link.outputs
+        request = workflow_pb2.FollowRunRequest(agent=ref, id=run.id, wants_output=True, after_seq=after_seq)
         events: list[workflow_pb2.OutputEvent] = []
         async with aclosing(self.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)) as pages:
             async for page in pages:

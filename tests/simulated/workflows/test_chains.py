@@ -103,6 +103,14 @@ def test_another_workflow_gets_all_keywords(way, by_name):
     scenario()
 
 
+@simulated()
+async def test_a_successor_keeps_the_tags_and_the_priority(cluster, client):
+    async with client.worker(hand_over, say):
+        run = await client.agent("a").start(hand_over.with_options(tags={"plan": "pro"}, priority=3))
+        assert await run.result() == HANDED_OVER
+    assert [(each.workflow, each.priority) async for each in client.runs(tags={"plan": "pro"})] == [("say", 3)]
+
+
 async def is_in_link(run, number):
     async def look():
         return (await run.info()).continuations == number
@@ -382,7 +390,7 @@ async def test_a_trial_stops_where_the_run_would_continue(cluster, client):
     async with client.worker(count):
         run = await waiting_run(client, count, 1, 1000)
         trial = await run.fork(agent="trial")
-        with pytest.raises(TrialStopped):
+        with pytest.raises(TrialStopped, match="continued as count"):
             await trial.result()
     assert [(await each.info()).continuations for each in (run, trial)] == [0, 0] and happened == [1]
 
@@ -427,7 +435,7 @@ async def test_each_link_asks_and_writes_anew_and_a_step_with_once_per_happens_o
             await is_in_link(run, number)
             await has_status(run, "waiting")
             [question] = [each async for each in client.questions()]
-            await client.answer(question, True)
+            await client.answer(question, "yes")
         assert await run.result() == {"links": 3}
     assert happened == [0, 1, 2, 3]
 

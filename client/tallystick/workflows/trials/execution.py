@@ -40,6 +40,7 @@ from tallystick.runs.scope import Scope
 from tallystick.runs.stored_errors import stored_error, stored_error_text
 from tallystick.schemas.version_cache import SchemaVersionCache
 from tallystick.v1 import workflow_pb2
+from tallystick.workflows.chains import Continued
 from tallystick.workflows.code import suspended
 from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.decorator import Workflow
@@ -160,6 +161,9 @@ class TrialExecution(Execution):
 
     async def tell_node(self, **fields: Any) -> None:
         """No node knows this run."""
+
+    def continue_as(self, successor: Continued) -> NoReturn:
+        self.refuse(f"it would have continued as {successor.name}")
 
     async def recorded_now(self, key: str) -> int:
         async def now(_key: str) -> JSON:

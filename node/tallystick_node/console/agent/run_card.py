@@ -236,6 +236,7 @@ class RunCard:
             "version": ", ".join(details.info.versions) if details else "",
             "lost workers": str(info.recoveries or "") if info else "",
             "retries": str(info.retries or "") if info else "",
+            "continuations": str(info.continuations or "") if info else "",
         }
         parts: dict[Hashable, tuple[Callable[..., object], tuple[object, ...]]] = {
             "title": (self._draw_title, (run.title, run.status, info and info.id, self._visit.rights)),
