@@ -83,7 +83,7 @@ async def is_waiting(run):
 
 async def test_a_listing_by_tag_needs_the_right_to_read_all_that_it_covers(cluster):
     tags = {"customer": "acme"}
-    async with cluster.connect(ADMIN) as admin, cluster.connect("checker") as checker:
+    async with cluster.connect() as admin, cluster.connect_as("checker") as checker:
         for name in ("team/solo", "other"):
             await admin.agent(name).start(solo.with_options(tags=tags))
         assert [run.agent async for run in checker.runs(prefix="team/", tags=tags, values=True)] == ["team/solo"]

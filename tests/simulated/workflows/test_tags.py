@@ -108,11 +108,11 @@ async def test_a_successor_keeps_the_options_of_its_chain(cluster, client):
             await (await client.agent("changed").start(hand_over, 1)).result()
         await asyncio.sleep(1)
     await client.agent("plain").start(ticket)
-    await client.agent("less urgent").start(ticket.with_options(priority=2))
+    await client.agent("less-urgent").start(ticket.with_options(priority=2))
     async with client.worker(ticket, concurrency=1):
         await run.result()
         await has_happened("plain")
-    assert happened == ["chain", "less urgent", "plain"]
+    assert happened == ["chain", "less-urgent", "plain"]
     assert await listed(client, tags=ACME, workflow="ticket") == {"chain": (ACME, 3)}
 
 
