@@ -4,7 +4,7 @@ A claim that leaves places free announces them, with the key of the worker's nex
 makes that claim itself and notifies the worker, whose request then only collects the runs. So the node knows which runs
 have never reached their worker, and returns them to the queue.
 
-Nobody else can tell such a run from one that has begun. So a push takes only the runs of its own starts, and these are
+To everyone else, such a run looks as if it had begun. So a push takes only the runs of its own starts, and these are
 answered only once it is settled: the worker has the runs, or they are queued again.
 """
 
