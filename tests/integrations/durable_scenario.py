@@ -244,8 +244,8 @@ class DurableScenario:
                 run = await client.agent("ann").start(self.turn, "wait")
                 await cluster.sleep(10)
                 await run.end_step()
-                with suppress(tallystick.StepEnded):  # Some frameworks give the error to their model.
-                    await run.result(timeout_s=60)
+                await asyncio.gather(run.result(timeout_s=60), return_exceptions=True)  # Frameworks may wrap it.
+                assert [each.error.partition(":")[0] for each in await run.calls() if each.error][-1:] == ["StepEnded"]
                 assert await self._say(client, "hello") == "done: hello"
             assert set(world.begun.values()) == {1}
 

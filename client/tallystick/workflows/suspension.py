@@ -415,7 +415,8 @@ class Suspension:
                 raise ended[0] from cause
             raise
         finally:
-            if self._ended_steps and self._ended_steps.pop(scope, None) and (task := self._in_steps[scope]):
+            if scope in self._ended_steps and (task := self._in_steps[scope]):
+                del self._ended_steps[scope]
                 task.uncancel()
             del self._in_steps[scope]
             self._async_steps.discard(scope)
