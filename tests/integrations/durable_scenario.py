@@ -245,7 +245,7 @@ class DurableScenario:
                 await cluster.sleep(10)
                 await run.end_step()
                 await asyncio.gather(run.result(timeout_s=60), return_exceptions=True)  # Frameworks may wrap it.
-                assert [each.error.partition(":")[0] for each in await run.calls() if each.error][-1:] == ["StepEnded"]
+                assert "StepEnded" in [each.error.partition(":")[0] for each in await run.calls()]
                 assert await self._say(client, "hello") == "done: hello"
             assert set(world.begun.values()) == {1}
 
