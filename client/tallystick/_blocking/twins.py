@@ -4287,7 +4287,8 @@ class SyncRunHandle[ResultT]:
             after: the `seq` of the last event that the reader has. It may be text, as from a `Last-Event-ID` header.
 
         Raises:
-            Compacted: the run ended so long ago that its output has been removed.
+            Compacted: the run ended so long ago that its output has been removed, or a long chain of
+                `Agent.continue_as` no longer has the events behind `after`.
         """
         return SyncIterator(self._portal, self._inner.output(after=after))
 

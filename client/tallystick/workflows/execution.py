@@ -23,7 +23,6 @@ from weakref import proxy
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._model.run_errors import without_call
-from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
 from tallystick._util.lazy import lazy
@@ -563,8 +562,6 @@ class Execution:
             await self.hold.end_earlier()
         self.control.ending.begin(has_returned=not (error or code.cancelled()))
         if successor:
-            if refuse_write := REFUSE_WRITE.get():  # A trial ends here.
-                refuse_write()
             self.successor = successor
             return None
         if error is None:

@@ -446,7 +446,8 @@ class RunHandle[ResultT]:
             after: the `seq` of the last event that the reader has. It may be text, as from a `Last-Event-ID` header.
 
         Raises:
-            Compacted: the run ended so long ago that its output has been removed.
+            Compacted: the run ended so long ago that its output has been removed, or a long chain of
+                `Agent.continue_as` no longer has the events behind `after`.
         """
         text = str(after or 0).strip()
         if not (text.isascii() and text.isdigit() and len(text) < 19):
