@@ -4,7 +4,7 @@ from tallystick import Agent
 from tallystick.agents.workflow_agent import WorkflowAgent
 
 RECORD_THEMSELVES = {
-    *("claim", "wait_for"),
+    *("claim", "continue_as", "wait_for"),
     *("edit_context", "read_context"),
     *("limit", "results"),
     *(
