@@ -56,7 +56,7 @@ def prefix_of_delays(token: str) -> str:
 
 
 def number_of_step(name: str) -> int:
-    """Return the number by which nodes tell a worker which step to end."""
+    """Return the number that stands for a step in a request to end it."""
     return int(digest_of(name)[:15], 16)
 
 

@@ -102,7 +102,7 @@ async def open_steps(run, count=1):
     return await poll(look, within_s=60, what="the steps have begun")
 
 
-@pytest.mark.slow(keep=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "choice"), [*((each, None) for each in STEPS), ("inner", 0)])
 @simulated()
 async def test_the_run_handles_the_error_and_a_replay_gets_it_too(cluster, client, kind, choice):

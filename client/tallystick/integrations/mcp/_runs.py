@@ -186,7 +186,7 @@ async def list_workers(service: Service, given: ListWorkers) -> Record:
 async def retry_run(service: Service, given: OfRun) -> Record:
     """Queue a failed run again, or have a held one replayed. Finished steps keep their results.
 
-    The step that has failed is made again, although its effect may have happened. Retry only as the user has told you.
+    The step that has failed is made again, although its effect may have happened. Retry only if the user asks for it.
     """
     await _handle(service, given).retry()
     return await _changed(service, given)
@@ -197,7 +197,7 @@ class CancelRun(OfRun):
 
 
 async def cancel_run(service: Service, given: CancelRun) -> Record:
-    """Cancel a run and its children. That can't be undone, so cancel only as the user has told you.
+    """Cancel a run and its children. That can't be undone, so cancel only if the user asks for it.
 
     A run that has begun ends once a worker has executed its cleanup. One that has ended stays as it is.
     """
