@@ -30,7 +30,8 @@ _FILTERS: Final = {"a customer": {}, "a customer and a plan that all runs have":
 async def measure(folder: Path, many: int, rounds: int, listings: int) -> list[list[str]]:
     """Returns the rows of the table. The stores take turns, and each listing asks for another customer."""
     async with contextlib.AsyncExitStack() as stack:
-        stores = {runs: await stack.enter_async_context(_store(folder / f"tags-{runs}", runs)) for runs in (FEW, many)}
+        sizes = sorted({FEW, max(FEW, many // 10), many})  # Only the smallest fits into a node's cache of runs.
+        stores = {runs: await stack.enter_async_context(_store(folder / f"tags-{runs}", runs)) for runs in sizes}
         times_ms = {(runs, name): list[float]() for name in _FILTERS for runs in stores}
         used_s = dict.fromkeys(times_ms, 0.0)
         for turn, (runs, name) in enumerate([*times_ms] * rounds):

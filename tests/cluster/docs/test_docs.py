@@ -49,6 +49,7 @@ FOLDER_PAGES: Final = (
     "docs/guides/runs.md",
     "docs/guides/workflows.md",
     "docs/how-to/recipes.md",
+    "docs/how-to/tags.md",
 )
 """Pages whose blocks need neither a cluster nor the names of an earlier block."""
 
