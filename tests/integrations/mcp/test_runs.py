@@ -49,12 +49,14 @@ def test_a_model_finds_out_why_a_run_failed_and_retries_it(host, client, name):
     broken.add(name)
     of_run = {"agent": name, "id": "r1"}
     with client.worker(job) as worker:
-        run = client.agent(name).start(job, id="r1")
+        run = client.agent(name).start(job.with_options(tags={"customer": name}), id="r1")
         with contextlib.suppress(ConnectionError):
             run.result()
         [listed] = host.items("list_runs", "runs", prefix=name, status=["failed"], since="2020-01-01T00:00:00Z")
         assert (listed["id"], listed["workflow"], listed["error"]) == ("r1", "mcp-job", run.info().error)
         assert host.call("list_runs", agent=name, status=["done", "held"]) == {"runs": []}
+        assert host.items("list_runs", "runs", tags=listed["tags"]) == [listed]
+        assert host.call("list_runs", agent=name, tags={"customer": "other"}) == {"runs": []}
         thought, failed = host.items("list_calls", "calls", **of_run, limit=1)
         assert (thought["kind"], thought["result"], failed["status"]) == ("model", "yes", "failed")
         pages = host.pages("read_call", **of_run, call=thought["call"], path="/request/prompt")
