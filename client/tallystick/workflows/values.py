@@ -337,8 +337,9 @@ def schedule_info(schedule: workflow_pb2.ScheduleInfo) -> ScheduleInfo:
     """Convert a schedule."""
     names = schedule.agent, schedule.name, schedule.workflow
     times = schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms)
-    times = schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms)
-    return ScheduleInfo(*names, *times, schedule.last_run, schedule.is_paused)
+    return ScheduleInfo(
+        *names, *times, schedule.last_run, schedule.is_paused, tags_of(schedule.tags), schedule.priority
+    )
 
 
 def worker_info(worker: workflow_pb2.WorkerInfo) -> WorkerInfo:
