@@ -650,7 +650,7 @@ class WorkflowServicer(FleetMethods, workflow_pb2_grpc.WorkflowServiceServicer):
         return calls.Write(command, RunsResult, self._respond)
 
     async def _submit(
-        self, command: runs.CancelRun | runs.RetryRun | runs.SuspendRun, context: Context
+        self, command: runs.CancelRun | runs.RetryRun | runs.SuspendRun | hung_steps.EndHungStep, context: Context
     ) -> pb.RunResponse:
         return await self._commit(calls.Write(command, RunsResult, self._respond), context)
 
