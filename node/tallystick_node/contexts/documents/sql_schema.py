@@ -114,9 +114,8 @@ def _prepare(sql: SqliteConnection) -> None:
             sql.execute(statement)
         sql.execute(f"PRAGMA user_version = {_FIRST_FORMAT}")
         sql.execute("COMMIT")
+    # Early databases of format 1 lack this table. One whose definition is damaged is refused below.
+    sql.execute(_LOG_TABLE.replace("TABLE", "TABLE IF NOT EXISTS", 1))
     known = {row[0] for row in sql.rows("SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL")}
-    if found and _LOG_TABLE not in known:  # early databases of format 1 lack this table
-        sql.execute(_LOG_TABLE)
-        known.add(_LOG_TABLE)
     if not known.issuperset((*_TABLES, *_LATE_TABLES) if found == FORMAT else _TABLES):
         raise DatabaseDamagedError(sql.path, "its tables do not match its format")

@@ -256,6 +256,16 @@ def test_a_damaged_file_is_put_aside(asker: Asker) -> None:
     assert asker.merge(replica.doc.get_update()).number > 50
 
 
+@pytest.mark.parametrize("table", [b"log", b"meta"])
+def test_a_changed_definition_of_a_table_is_damage(tmp_path: Path, table: bytes) -> None:
+    DocumentStore(tmp_path).close()
+    data = bytearray((tmp_path / FILE_NAME).read_bytes())
+    data[data.index(b"(id = 1)", data.index(b"CREATE TABLE " + table)) + 5] ^= 0x10  # It is still valid SQL.
+    (tmp_path / FILE_NAME).write_bytes(data)
+    with pytest.raises(DatabaseDamagedError):
+        DocumentStore(tmp_path)
+
+
 def test_damage_that_shows_while_it_runs_is_told_at_the_next_opening(
     asker: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
