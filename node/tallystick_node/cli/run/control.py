@@ -238,7 +238,7 @@ def retry(
     children: bool,
     yes: bool,
 ) -> None:
-    """Queue a failed or held run again, or all runs that filters select.
+    """Retry a failed or held run, or all runs that filters select.
 
     A failed run keeps the results of its finished steps, and forgets only the error that ended it. A held run is
     replayed at once. One that is held inside a step needs this after a deploy, since no timer wakes it. Filters select
