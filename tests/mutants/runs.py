@@ -53,7 +53,10 @@ GUARDS = (
     Guard("run-failures", _without_failures(of_questions=False), _FALLBACK, _SECOND_WAY),
     Guard("run-timeouts", _without_failures(of_questions=True), _FALLBACK, _SECOND_WAY),
     Guard(
-        "run-forgetting", replaced(Failures, "forgotten_by", lambda *_: []), _in("recovered", *_EFFECTS), ("recovery",)
+        "run-forgetting",
+        replaced(Failures, "forgotten_by", lambda *_, **__: []),
+        _in("recovered", *_EFFECTS),
+        ("recovery",),
     ),
     Guard("run-order", replaced(ResultOrder, "wait", _nothing), _WAIT, _SECOND_WAY),
     Guard("run-first-order", replaced(Replay, "_return_in_order", _nothing), _WAIT, _SECOND_WAY),
