@@ -56,7 +56,7 @@ def run_ci(*arguments):
 @pytest.mark.slow
 def test_the_help_of_ci_lists_each_stage_that_has_a_function():
     listed = re.findall(r"^  ([a-z][\w.]*) ", run_ci("--help").stdout, re.MULTILINE)
-    assert listed[:2] == ["lint", "quick"]
+    assert listed[:3] == ["lint", "counts", "quick"]
     assert sorted(listed) == sorted(re.findall(r"^run_([\w.]+)\(\)", CI.read_text(), re.MULTILINE))
 
 

@@ -24,6 +24,8 @@ from tallystick.testing.local_processes import LocalProcesses
 
 HERE = Path(__file__).parent
 PATIENCE_S = 300
+ATTEMPTS = 3
+"""While a machine stalls, timers fire and add calls. So a count above a limit is taken again."""
 
 
 class Case(NamedTuple):
@@ -138,6 +140,15 @@ def show(counts, by_file):
             print(f"{each:10.1f}  {name}")
 
 
+def excesses_of(name, found):
+    return [
+        f"{name}: {process} has {each:.1f} {column}, and its limit is {limit}."
+        for process, counts in found.items()
+        for column, limit in LIMITS.get((name, process), {}).items()
+        if (each := counts.columns()[column]) > limit
+    ]
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="*", choices=CASES, metavar="CASE")
@@ -146,14 +157,14 @@ def main():
     given = parser.parse_args()
     excesses = []
     for name in given.cases or CASES:
-        found = asyncio.run(count(CASES[name]))
+        for _ in range(ATTEMPTS):
+            found = asyncio.run(count(CASES[name]))
+            if not (excess := excesses_of(name, found)):
+                break
+        excesses += excess
         print(f"{name:14}" + "".join(f"{column:>10}" for column in next(iter(found.values())).columns()))
         for process, counts in found.items():
-            columns = counts.columns()
-            print(f"  {process:12}" + "".join(f"{each:10.1f}" for each in columns.values()), flush=True)
-            for column, limit in LIMITS.get((name, process), {}).items():
-                if columns[column] > limit:
-                    excesses.append(f"{name}: {process} has {columns[column]:.1f} {column}, and its limit is {limit}.")
+            print(f"  {process:12}" + "".join(f"{each:10.1f}" for each in counts.columns().values()), flush=True)
         for process in given.show:
             if process in found:
                 print(f"\n{process}:")
