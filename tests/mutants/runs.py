@@ -46,7 +46,7 @@ async def _always(*_):
 
 _FALLBACK = _in("late", ("try", ["plain", "ask_with_timeout"], ["keyed"]))
 _WAIT = _in("late", ("wait", ["plain"], ["plain"], ["keyed"], ["keyed"]))
-_CUT = _in("late", ("wait_for", ["stalled"], ["plain"]))
+_CUT = _in("late", ("wait_for", ["stalled"], ["keyed"]))
 _EFFECTS = ("plain", "keyed", "plain")
 
 GUARDS = (
