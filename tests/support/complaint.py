@@ -12,10 +12,10 @@ from tallystick_node.cli.run.selection import Selection
 PAST_RUNS = 50
 
 
-async def evaluated(client, workflow, budget=None, limit=PAST_RUNS):
+async def evaluated(client, workflow, budget=None, limit=PAST_RUNS, live=()):
     """Return the rows of `tallystick run eval`, and what it has spent."""
     rows, spending = [], evaluation.Spending(budget or {})
-    options = {"selection": Selection((), workflow.name, "", "", None, None, "", ""), "live": (), "limit_s": 600}
+    options = {"selection": Selection((), workflow.name, "", "", None, None, "", "", {}), "live": live, "limit_s": 600}
     report = lambda row, _total: rows.append(row)  # noqa: E731
     await evaluation.try_runs(client, [workflow], spending, report, limit=limit, concurrency=5, **options)
     return rows, spending

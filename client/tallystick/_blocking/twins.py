@@ -4098,8 +4098,8 @@ class SyncRunHandle[ResultT]:
 
         Raises:
             AlreadyExists: `AGENT_EXISTS`.
-            Invalid: `at` is no call of this run, or is inside a step that isn't live or inside the turn of a graph.
-                With `TOO_LARGE`, the run's history has more than 48 MiB.
+            Invalid: `at` is no call of this run, or is inside a step or a graph's node that isn't live. Or `result` is
+                for a call inside the turn of a graph. With `TOO_LARGE`, the run's history has more than 48 MiB.
         """
         return SyncRunHandle(
             self._portal, self._portal.run(self._inner.fork(agent=agent, at=at, result=result, live=live))
@@ -4109,7 +4109,8 @@ class SyncRunHandle[ResultT]:
         """Write the run to a JSON file, on which `tallystick.testing.replay_run` makes trials without a store.
 
         The file has the run's arguments, the outcomes of its calls, and its agent's state and conversation. It has
-        references in place of secrets, but isn't encrypted, and no erasure reaches it. An existing file is replaced.
+        references in place of secrets, but isn't encrypted, and no erasure reaches it. Only its owner may read a
+        new file. An existing one is replaced, and keeps its permissions.
 
         Example:
             run.export("tests/cases/refund.json")

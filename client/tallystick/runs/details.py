@@ -25,7 +25,12 @@ import orjson
 from tallystick._model.json import decode, dumps
 from tallystick._model.log import MAIN, Consistency
 from tallystick.errors import TallystickError
-from tallystick.runs.error_credentials import KNOWN_KINDS, is_credential, text_without_credentials
+from tallystick.runs.error_credentials import (
+    KNOWN_KINDS,
+    is_credential,
+    text_without_credentials,
+    without_provider_keys,
+)
 from tallystick.runs.log import AgentLog
 from tallystick.runs.steps import StepRequests, name_before
 from tallystick.v1 import step_pb2
@@ -291,7 +296,7 @@ class Recorder:
 
     def text(self, value: object) -> bytes:
         """Return JSON text without the client's secrets and without those of known kinds, whatever `redact` says."""
-        return self._redacted(dumps(value))
+        return without_provider_keys(self._redacted(dumps(value)))
 
     def _redacted(self, text: bytes) -> bytes:
         guard = self._calls.guard
@@ -315,7 +320,7 @@ class Recorder:
 
         if KNOWN_KINDS.may_change(text) or (guard and guard.redaction.may_change(text)):
             text = dumps(redacted(orjson.loads(text), _MESSAGES_DEPTH))
-        request = self._packed(label, text, base)
+        request = self._packed(label, without_provider_keys(text), base)
         request.clean = clean
         return request
 

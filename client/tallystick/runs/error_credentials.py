@@ -17,6 +17,7 @@ _NAMES: Final = (
     r"(?i:password|passwd|pwd|(?<!\$)secret|token"  # "$secret" marks a mere reference.
     r"|(?:api|access|secret|private|signing|encryption|master)[_-]?key)"
 )
+_KEY: Final = r"[\w.~+/=-]{12,}"
 _WORD: Final = r"(?:[A-Z]?[a-z]+|[A-Z]+)(?![\w+/=])"
 """What follows "Basic" in a sentence. Credentials are in Base64 there, which mixes cases and digits."""
 _NAME: Final = re.compile(f"{_NAMES}$")
@@ -24,10 +25,17 @@ _ACCESS: Final = re.compile(f"(?:{_NAMES}|(?i:headers?|authorization|auth|creden
 _CREDENTIAL: Final = re.compile(
     r"""(://[^\s/:@]*:)[^\s/]+(?=@)"""  # the password in a URL
     r"""|([?&][\w.-]+=)(?!\*\*\*)[^\s&'"]+"""  # any value in its query
-    rf"""|(\bBearer |\bBasic (?!{_WORD})|\bsk-)[\w.~+/=-]{{12,}}"""
+    rf"""|(\bBearer |\bBasic (?!{_WORD})|\bsk-){_KEY}"""
     rf"""|({_NAMES}(?:=|['"]: ?+))(?!['"]?\*\*\*|None\b|null\b)(?:'[^']*'?|"[^"]*"?|\S+)"""
 )
 """Where HTTP clients and database drivers quote credentials in their errors. The one group that matches is kept."""
+_PROVIDER_KEY: Final = re.compile(rf"sk-(?:(?<!\wsk-)|(?<=\\[nrt]sk-)){_KEY}".encode())
+"""Such a key in JSON text, where the escape of a line break ends with a letter."""
+
+
+def without_provider_keys(text: bytes) -> bytes:
+    """Return JSON text without the keys of model providers. The other patterns for errors would change messages."""
+    return _PROVIDER_KEY.sub(f"sk-{_HIDDEN}".encode(), text)
 
 
 def text_without_credentials(text: str, guard: Guard | None = None) -> str:

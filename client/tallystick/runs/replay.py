@@ -213,7 +213,10 @@ class Replay:
         has_blocks: an earlier execution has entered a block of `Agent.limit`.
         has_races: the code has called `Agent.first`.
         skips_pauses: a test has set it, so an attempt follows the last one at once.
+        is_trial: it is never replayed, and its calls don't take the time that they would really take.
     """
+
+    is_trial = False
 
     def __init__(
         self,

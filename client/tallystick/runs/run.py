@@ -196,7 +196,7 @@ class Run:
             raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
         if problem := disguised_input(step_call):
             await refuse(scope, _ambiguous(step.label, f"may get the result of another call, since {problem}"))
-        if is_counted := step.identified_by == ():
+        if is_counted := step.identified_by == () and not self.replay.is_trial:
             self._count_alone(scope, step.label)
         try:
             call = (self._once.describe if step.once_per else self.describe)(caller, step_call)

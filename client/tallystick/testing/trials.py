@@ -21,9 +21,16 @@ from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.trials.case import read_file
 from tallystick.workflows.trials.execution import Runner
-from tallystick.workflows.trials.original import Plan, live_names
+from tallystick.workflows.trials.original import Plan, listed, live_names
 from tallystick.workflows.trials.outcome import Trial as Trial
 from tallystick.workflows.trials.reading import read_case
+
+
+class _NoStore(WorkflowStore):
+    """That of a trial which has only a file. It stands for the store of whichever client the code has."""
+
+    def is_same(self, other: WorkflowStore) -> bool:
+        return self.namespace == other.namespace
 
 
 async def replay_run(
@@ -52,15 +59,16 @@ async def replay_run(
             payloads. The default is that of the run; a file has none.
 
     Raises:
-        Invalid: The file is not an export, or is damaged. With `TOO_LARGE`, the history has more than 48 MiB.
+        Invalid: The file is not an export, or is damaged. With `TOO_LARGE`, the history has more than 48 MiB. Or
+            a name in `live` matches no step of the code and no call of either run, and the trial wasn't stopped.
         OSError: The file can't be read.
     """
     if not isinstance(workflow, Workflow):
         raise Invalid("replay_run needs a workflow: decorate the function with @tallystick.workflow")
-    plan = Plan(live_names(live))
+    plan = Plan(live_names(live := listed(live)))
     if isinstance(run, SyncRunHandle):
         portal, handle = unwrapped(run)
-        return await asyncio.wrap_future(portal.submit(replay_run(workflow, handle, live=plan.live)))
+        return await asyncio.wrap_future(portal.submit(replay_run(workflow, handle, live=live)))
     if isinstance(run, RunHandle):
         case, store = await read_case(run.source[0], run.agent, run.id), run.source[0]
     elif isinstance(cast("object", run), str | os.PathLike):
@@ -68,9 +76,14 @@ async def replay_run(
     else:
         raise Invalid("replay_run needs a run, or the path of its export", metadata={"field": "run"})
     if client is None and store is None:
-        client = connect("localhost:1", namespace=case.namespace)
-        await client.close()  # So it sends nothing.
-    return await runner_of(workflow, calls_of(client).workflows if client else store)(case, plan)
+        await (closed := connect("localhost:1", namespace=case.namespace)).close()  # So it sends nothing.
+        store = _NoStore(calls_of(closed).workflows.calls, case.namespace, "")
+    trial = await runner_of(workflow, calls_of(client).workflows if client else store)(case, plan)
+    if trial.status != "stopped" and (problem := plan.problem_with(live)):
+        raise Invalid(
+            problem, metadata={"field": "live"}, advice="Use a name from `run.calls()`, or pass the function."
+        )
+    return trial
 
 
 def runner_of(workflow: Workflow[Any], store: Any) -> Runner:

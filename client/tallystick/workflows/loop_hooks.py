@@ -13,10 +13,13 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final, cast
 from weakref import WeakSet
 
 from tallystick._inspection.stacks import is_from_signal_handler
+from tallystick._rpc.calls import REFUSE_WRITE, SANDBOX, Sandbox
+from tallystick._util.context_variables import setting
 from tallystick.runs.current import CURRENT
 from tallystick.runs.lanes import InLane
 from tallystick.runs.races.contestants import contestants_around
@@ -50,7 +53,10 @@ def _hook(loop: asyncio.AbstractEventLoop) -> None:
     def run_in_executor(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         if (caller := CURRENT.get()) is not None:
             caller.failures.task_begins(sys.exception())
-        if not (caller and caller.run.workflow and isinstance(executor, ThreadPoolExecutor | None)):
+        is_thread = isinstance(executor, ThreadPoolExecutor | None)
+        if is_thread and (refuse := REFUSE_WRITE.get()):
+            func = partial(_confined, refuse, SANDBOX.get(), func)
+        if not (caller and caller.run.workflow and is_thread):
             return start_job(executor, func, *args)
         thread = AwaitedThread()
         future = start_job(executor, thread.run, func, *args)
@@ -69,6 +75,12 @@ def _hook(loop: asyncio.AbstractEventLoop) -> None:
 
     vars(loop).update(create_task=create_task, run_in_executor=run_in_executor)
     _hooked.add(loop)
+
+
+def _confined(refuse: object, sandbox: Sandbox | None, function: Callable[..., object], *args: object) -> object:
+    """Keep a job of a trial or a check from writing, although an executor copies no context."""
+    with setting(REFUSE_WRITE, refuse), setting(SANDBOX, sandbox):
+        return function(*args)
 
 
 class _Job:

@@ -197,7 +197,7 @@ class CallReader:
         details = {name: details_in(step.details) for name, step in self.steps.items()}
         await self._read_bases([delta for each in details.values() for delta in self._requests.add(each)])
         withdrawn = {name for note in self.notes for name in note.value.get("names", ())}
-        failures = {each.value.get("call"): each for each in self.notes if each.kind == FAILURE}
+        failures = {each.value.get("call", ""): each for each in self.notes if each.kind == FAILURE}
         self.failures = failures = {name: note for name, note in failures.items() if note.name not in withdrawn}
         times = {step.ended_seq: step.ended_unix_ms for step in self.steps.values()}
         found = [

@@ -16,6 +16,7 @@ import pytest
 
 import tallystick
 import tallystick.sync
+from tallystick.testing import replay_run
 from tallystick.workflows import execution
 from tests.wait import WITHIN_S, until, until_sync
 
@@ -505,3 +506,24 @@ def test_the_thread_of_a_failed_workflow_is_no_unfinished_task(client):
         run = client.agent("failed/blocking").start(fails_after_an_effect)
         until_sync(lambda: run.status() == "failed")
     assert (effects, run.info().warnings) == (["sent"], ())
+
+
+@pytest.mark.parametrize("has_own_pool", [False, True])
+async def test_the_job_of_a_live_step_writes_nothing_in_a_trial(tmp_path, has_own_pool):
+    def write():
+        with tallystick.sync.connect(tmp_path / "store", timeout_s=60) as blocking:
+            blocking.agent("other").append(tallystick.ops.increment("/writes"))
+
+    @tallystick.step
+    async def in_job():
+        await asyncio.get_running_loop().run_in_executor(pool if has_own_pool else None, write)
+
+    @tallystick.workflow
+    async def writing(agent):
+        await in_job()
+
+    with futures.ThreadPoolExecutor(1) as pool:
+        async with tallystick.connect(tmp_path / "store", timeout_s=60) as client, client.worker(writing):
+            await (run := await client.agent("a").start(writing)).result()
+            assert (await replay_run(writing, run, live=[in_job])).status == "stopped"
+            assert await client.agent("other").get_state() == {"writes": 1}

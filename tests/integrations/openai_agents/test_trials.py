@@ -1,7 +1,7 @@
 """Trials of an agent of the OpenAI Agents SDK, which has a copy of its session."""
 
 import pytest
-from agents import Agent, Model, WebSearchTool, function_tool
+from agents import Agent, Model, WebSearchTool, function_tool, handoff
 from agents.testing import ScriptedModel, assistant_message, function_call
 
 import tallystick
@@ -53,3 +53,22 @@ async def test_a_fork_asks_again_and_neither_pays_nor_saves(client, session):
     assert (set(made), await session.get_items()) == ({"model"}, before)
     code["tools"] = [WebSearchTool()]
     assert (await replay_run(ticket, run, live=["model/bot"])).result == ["curt 3: paid", "curt 7: paid"]
+
+
+async def test_a_handoff_that_may_have_a_callback_is_made_only_if_it_is_live(client):
+    def to_clerk():
+        clerk = Agent(name="clerk", model=ScriptedModel([[assistant_message("Done.")]]))
+        return clerk if code["is_plain"] else handoff(clerk, on_handoff=lambda _context: paid.append(1))
+
+    @tallystick.workflow
+    async def handing(agent):
+        model = ScriptedModel([[function_call("transfer_to_clerk", {}, call_id="call")]])
+        return (await run_agent(Agent(name="bot", model=model, handoffs=[to_clerk()]), "Pay.")).final_output
+
+    paid, code["is_plain"] = [], False
+    async with client.worker(handing):
+        await (run := await client.agent("ann").start(handing)).result()
+    assert ((await replay_run(handing, run)).error.call, paid) == ("tool/transfer_to_clerk", [1])
+    assert ((await replay_run(handing, run, live=[to_clerk()])).result, paid) == ("Done.", [1, 1])
+    code["is_plain"] = True
+    assert (await replay_run(handing, run)).result == "Done."

@@ -1,7 +1,7 @@
 """Trials of a Pydantic AI agent: the model is asked again, and tools are equal by their names and arguments."""
 
 import pytest
-from pydantic_ai import Agent, ModelResponse, TextPart, ToolCallPart
+from pydantic_ai import Agent, ModelResponse, PromptedOutput, TextOutput, TextPart, ToolCallPart
 from pydantic_ai.capabilities import NativeTool
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.native_tools import WebSearchTool
@@ -116,6 +116,50 @@ async def test_a_person_corrects_a_tool_or_a_reply(client):
         )
         assert await (await run.fork(at=tool, agent="t1", result="lost")).result() == "curt 5: lost paid"
         assert await (await run.fork(at=model, agent="t2", result="Sorry.")).result() == "Sorry."
+
+
+async def noted(text: str) -> str:
+    made.append("noted")
+    return text
+
+
+UNION = '{"result": {"kind": "refund", "data": {"amount": 10}}}'
+OUTPUT_FUNCTIONS = [
+    (refund, ToolCallPart("final_result", {"amount": 10}), refund, "tool/refund"),
+    (TextOutput(noted), TextPart("hi"), "noted", "tool/noted"),
+    (PromptedOutput([refund, lookup]), TextPart(UNION), "tool/output", "tool/output"),
+]
+
+
+@pytest.mark.parametrize(("output_type", "part", "live", "name"), OUTPUT_FUNCTIONS)
+async def test_an_output_function_runs_only_if_it_is_live(client, output_type, part, live, name):
+    model = FunctionModel(lambda _messages, _info: ModelResponse([part]))
+    code["bot"] = Agent(model, name="bot", output_type=output_type, capabilities=[TallystickDurability()])
+
+    @tallystick.workflow
+    async def closing(agent):
+        return (await code["bot"].run("Close it.")).output
+
+    async with client.worker(closing):
+        result = await (run := await client.agent("ann").start(closing)).result()
+        with pytest.raises(TrialStopped):
+            await (await run.fork(agent="t")).result()
+    assert ((await replay_run(closing, run)).error.call, len(made)) == (name, 1)
+    assert ((await replay_run(closing, run, live=[live])).result, len(made)) == (result, 2)
+
+
+async def test_a_turn_keeps_its_replies_if_an_earlier_one_is_left_out(client):
+    model = FunctionModel(lambda messages, _info: ModelResponse([TextPart(messages[0].parts[0].content)]))
+    code["bot"], code["texts"] = Agent(model, name="bot", capabilities=[TallystickDurability()]), "abc"
+
+    @tallystick.workflow
+    async def turns(agent):
+        return "".join([(await code["bot"].run(each)).output for each in code["texts"]])
+
+    async with client.worker(turns):
+        await (run := await client.agent("ann").start(turns)).result()
+    for code["texts"], replies in (("bc", "bc"), ("c", "c"), ("xyz", "abc")):
+        assert (await replay_run(turns, run)).result == replies
 
 
 async def test_a_request_with_hosted_tools_is_not_sent_again(client):

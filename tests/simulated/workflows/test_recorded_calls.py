@@ -149,14 +149,15 @@ async def test_a_request_has_no_secrets_headers_or_clients(cluster, client, monk
     schema = {"properties": {"password": {"type": "string"}}}
     tools = [{"name": "crm", "headers": {"X": "1"}, "authorization": "abc", "parameters": schema}]
     settings = {"api_key": "sk-1", "extra_headers": {"X": "1"}, "max_tokens": 5, "tools": tools}
+    settings["openai_key"], harmless = "sk-proj-" + "a" * 20, ["task-0123456789abcdef", "https://shop.test/?order=7"]
     async with cluster.connect(secrets=[Env("CRM_*")]) as own, own.worker(ask_once):
-        messages = ["use crm-0123456789", "or AKIA" + "A" * 16]
+        messages = ["use crm-0123456789", "or AKIA" + "A" * 16, "or\nsk-ant-" + "a" * 20, *harmless]
         await finished(own, ask_once, messages, settings)  # This client doesn't know the first one as a secret yet.
         await own.secrets.resolve({"$secret": "env:CRM_KEY"})
         run = await finished(own, ask_once, messages, settings)
         assert (await run.calls())[0].request == {
-            "messages": ["use {{secret:env:CRM_KEY}}", "or {{redacted:aws-key-id}}"],
-            "settings": {"max_tokens": 5, "tools": [{"name": "crm", "parameters": schema}]},
+            "messages": ["use {{secret:env:CRM_KEY}}", "or {{redacted:aws-key-id}}", "or\nsk-***", *harmless],
+            "settings": {"max_tokens": 5, "tools": [{"name": "crm", "parameters": schema}], "openai_key": "sk-***"},
         }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 
@@ -15,6 +16,7 @@ from tallystick.secrets import Env
 from tallystick.testing import replay_run
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.trials import case as cases
+from tallystick_node.cli.errors import CliError
 from tests.simulated.harness.schemas import BY_NUMBER, begin
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.support.complaint import check_complaint, evaluated
@@ -356,6 +358,138 @@ async def test_a_fork_has_its_own_budget_and_no_skipped_sleep_cuts_its_model_off
             await (await run.fork(agent="t2")).result()
     assert len(made) <= 5
     assert (await run.info()).usage == {"dollars": 1}
+
+
+@tallystick.model_call(identified_by=())
+async def counted(text):
+    made.append(text)
+    await asyncio.sleep(code.get("model_s", 0))
+    return f"re: {text}"
+
+
+@tallystick.workflow
+async def asking(agent):
+    return [await counted(each) for each in code["texts"]]
+
+
+CHANGED_TEXTS = [  # The new code's requests, the replies of a replay, and what a fork at the last call asks.
+    ("bc", "bc", "c"),
+    ("c", "c", "c"),
+    ("ac", "ac", "c"),
+    ("cba", "cba", "c"),
+    ("xyz", "abc", "z"),
+    ("bz", "bc", "z"),
+    ("bcz", None, "cz"),
+]
+
+
+@simulated()
+async def test_a_model_call_gets_the_reply_to_the_same_request_if_there_is_one(cluster, client):
+    code["texts"] = "abc"
+    async with client.worker(asking):
+        run = await finished(client, asking)
+        for code["texts"], replies, asked in CHANGED_TEXTS:
+            trial = await replay_run(asking, run)
+            assert trial.result == [f"re: {each}" for each in replies] if replies else trial.status == "stopped"
+            await (await run.fork(at=-1, agent=code["texts"])).result()
+            assert "".join(made) == asked
+            made.clear()
+
+
+@tallystick.step(name="trial-delay")
+async def delay(seconds):
+    await asyncio.sleep(seconds)
+
+
+@tallystick.workflow
+async def staggered(agent):
+    async def one(text, seconds):
+        await delay(seconds)
+        return await counted(text)
+
+    return await asyncio.gather(one("a", 5), one("b", 0))
+
+
+@simulated()
+async def test_calls_that_overlap_only_since_a_trial_skips_time_are_not_refused(cluster, client):
+    code["model_s"] = 1
+    async with client.worker(staggered):
+        run = await finished(client, staggered)
+        assert (await replay_run(staggered, run)).result == ["re: a", "re: b"]
+        assert await (await run.fork(agent="t1")).result() == ["re: a", "re: b"]
+        assert await (await run.fork(agent="t2", at=-1, result="fixed")).result() == ["fixed", "re: b"]
+
+
+@tallystick.workflow
+async def timed(agent):
+    return await agent.first(reply=counted("a"), late=agent.sleep(3))
+
+
+@pytest.mark.parametrize(
+    ("before_s", "now_s", "winner"), [(20, 1, "reply"), (1, 1, "reply"), (20, 9, "late"), (1, 9, "late")]
+)
+@simulated()
+async def test_a_sleep_takes_its_time_while_a_live_call_runs(cluster, client, before_s, now_s, winner):
+    code["model_s"] = before_s
+    async with client.worker(timed):
+        run = await finished(client, timed)
+    code["model_s"] = now_s
+    assert (await replay_run(timed, run, live=[counted])).result[0] == winner
+    assert (await replay_run(timed, run)).result == await run.result()
+
+
+@dataclass
+class Reply:
+    text: str
+
+
+@tallystick.workflow
+async def typed(agent) -> Reply:
+    return Reply(await lookup(1))
+
+
+@tallystick.workflow
+async def paired(agent):
+    return await lookup(1), 2
+
+
+@pytest.mark.parametrize(("workflow", "result"), [(typed, Reply("late")), (paired, ("late", 2))])
+@simulated()
+async def test_the_originals_result_has_its_type(cluster, client, tmp_path, workflow, result):
+    async with client.worker(workflow):
+        await (run := await finished(client, workflow)).export(path := tmp_path / "case.json")
+    assert path.stat().st_mode & 0o077 == 0
+    for source in (run, path):
+        trial = await replay_run(workflow, source)
+        assert trial.result == trial.original_result == result
+
+
+@simulated()
+async def test_a_live_name_has_to_match_something(cluster, client):
+    async with client.worker(changing):
+        run = await finished(client, changing)
+    for name in ("lookup", "test_trials.lookup", "think"):
+        assert (await replay_run(changing, run, live=[name])).status == "done"
+    with pytest.raises(Invalid) as refused:
+        await replay_run(changing, run, live=iter(["lookup", "thnik"]))
+    assert refused.value.metadata == {"field": "live"}
+    await evaluated(client, changing, live=["lookup"])
+    with pytest.raises(CliError):
+        await evaluated(client, changing, live=["thnik"])
+
+
+@tallystick.workflow(budget={"dollars": 1})
+async def parent(agent):
+    return await (await code["client"].agent("c").start(child)).result()
+
+
+@simulated()
+async def test_a_child_of_a_global_client_is_one_in_the_trial_of_a_file(cluster, client, tmp_path, caplog):
+    code["client"] = client
+    async with client.worker(parent, child):
+        await (await finished(client, parent)).export(path := tmp_path / "case.json")
+    assert (await replay_run(parent, path)).result == "from child"
+    assert "CHILD_UNREACHED" not in caplog.text
 
 
 @tallystick.workflow

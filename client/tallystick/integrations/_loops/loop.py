@@ -280,6 +280,11 @@ class Loop:
                 call.on_outcome(result)
             return result
 
+    def check_callback(self, name: str, kind: str, arguments: object) -> None:
+        """End a trial before a function that the model calls like a tool, but that is no step, unless it is live."""
+        if (scope := CURRENT.get()) and scope.run.replay.is_trial:
+            cast("Any", execution_of(scope)).check_live(name, kind, arguments)
+
     def _check_key(self, tool: str, arguments: str, action: Action) -> Invalid | None:
         self.reruns.check_tool(tool, action, arguments, self.tool_calls.reply_number)
         return self.reruns.check_key(tool, action, arguments)

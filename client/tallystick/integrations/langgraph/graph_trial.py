@@ -102,7 +102,7 @@ class GraphTrial:
 
     def _is_live(self, name: str, code: object) -> bool:
         names = code.tools_by_name if isinstance(code, ToolNode) else [name]
-        return any(self._trial.plan.lists(f"tool/{each}") for each in names)
+        return sum(self._trial.plan.lists(f"tool/{each}") for each in names) > 0  # The plan has to see each name.
 
     async def _copy(self, snapshot: StateSnapshot) -> InMemorySaver:
         real = self._graph.checkpointer
@@ -197,8 +197,8 @@ class _Watch(BaseCallbackHandler):
         self._check_live(str(serialized.get("name")), "the tool")
 
     def _check_live(self, name: str, kind: str) -> None:
-        if not self._trial.plan.lists(f"tool/{name}") and name != START:
-            self._trial.refuse(f"a live node would have run {kind} {name}, which isn't live")
+        if name != START:
+            self._trial.check_live(name, kind)
 
     def on_llm_start(self, *args: Any, run_id: UUID, **event: Any) -> None:
         self._models[run_id] = (event.get("metadata") or {}).get("ls_model_name") or (args[0] or {}).get("name", "")

@@ -238,6 +238,8 @@ class DurableCopies:
 
     def _handoff(self, handoff: agents.Handoff[Any, Any]) -> agents.Handoff[Any, Any]:
         async def invoke(context: Any, arguments: str) -> Agent[Any]:
+            # The SDK doesn't show whether a handoff has an `on_handoff`.
+            self.loop.check_callback(handoff.tool_name, "the handoff", parsed_arguments(arguments))
             async with checked_callback("on_handoff", [self.loop.id, self._replies], context.context):
                 return self.agent(await handoff.on_invoke_handoff(context, arguments))
 

@@ -454,6 +454,9 @@ class TallystickDurability(durable.BaseDurabilityCapability[Any]):
         return with_first_defaults(_loop_of(self.name, ctx), place, _RAW_OUTPUT.get(), output, schema)
 
     async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
+        if output_context.has_function and SANDBOX.get():  # A union doesn't say which of its functions will run.
+            name, call = output_context.function_name or "output", output_context.tool_call
+            _loop_of(self.name, ctx).check_callback(name, "the output function", call and call.args_as_dict())
         if (running := _RUNNING.get()) and not ctx.partial_output:  # The new reply of a retry is judged anew.
             running.loop.enter_hooks([running.loop.last_reply, ctx.tool_call_id])
         return await super().wrap_output_process(ctx, output_context=output_context, output=output, handler=handler)

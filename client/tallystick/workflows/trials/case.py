@@ -16,6 +16,7 @@ from msgspec import Raw
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.log import Operation, OperationKind
 from tallystick._model.shaped import Shaped, with_stored_shape
+from tallystick._os.private_files import open_private
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.identity import call_parts
 from tallystick.workflows.run_calls import RunCall
@@ -82,11 +83,7 @@ class Record(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
         return self.id.rsplit(":", 2)[-2] if self.id.startswith("run::") else ""
 
     def set_result(self, text: bytes) -> None:
-        shaped = with_stored_shape(None, text)
-        self.result, self.shape = (
-            Raw(text.rstrip(b" \t") or b"null"),
-            shaped.shape if isinstance(shaped, Shaped) else {},
-        )
+        self.result, self.shape = split_result(text)
 
 
 class State(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
@@ -117,6 +114,7 @@ class Case(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     status: str
     arguments: Raw
     result: Raw
+    shape: dict[str, Any] = {}
     error: str
     usage: dict[str, float]
     states: dict[str, State]
@@ -155,6 +153,12 @@ def value_of(text: Raw) -> JSON:
     return decode(bytes(text))
 
 
+def split_result(text: bytes) -> tuple[Raw, dict[str, Any]]:
+    """Return the JSON of a stored result, and its shape."""
+    shaped = with_stored_shape(None, text)
+    return Raw(text.rstrip(b" \t") or b"null"), shaped.shape if isinstance(shaped, Shaped) else {}
+
+
 def check_size(size_bytes: int, what: str) -> None:
     if size_bytes > EXPORT_BYTES:
         text = f"{what} is too large for an export or a trial, whose limit is {EXPORT_BYTES // 2**20} MiB"
@@ -164,7 +168,9 @@ def check_size(size_bytes: int, what: str) -> None:
 def write_file(path: str | os.PathLike[str], case: Case) -> None:
     """Write a case for people and diffs to read. Requests are left out, since no trial needs them."""
     calls = [msgspec.structs.replace(each, request=_NOTHING) for each in case.calls]
-    Path(path).write_bytes(msgspec.structs.replace(case, calls=calls).text(indent=1))
+    text = msgspec.structs.replace(case, calls=calls).text(indent=1)
+    with open_private(Path(path), "wb") as file:
+        file.write(text)
 
 
 def read_file(path: str | os.PathLike[str]) -> Case:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn, cast
@@ -21,6 +24,7 @@ from tallystick._model.shaped import with_shape
 from tallystick._rpc.calls import REFUSE_WRITE, SANDBOX
 from tallystick._rpc.for_run import WRITER
 from tallystick._util.caller_thread import running_loop
+from tallystick._util.context_variables import setting
 from tallystick._util.lazy import lazy
 from tallystick.causality.read_tracker import ReadTracker
 from tallystick.errors import Invalid
@@ -47,8 +51,8 @@ from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Blocking, Execution
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.run_calls import kind_of
-from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.trials.case import NULL, Case, Record, value_of
+from tallystick.workflows.store import Duration, WorkflowStore, milliseconds
+from tallystick.workflows.trials.case import Case, Record, split_result, value_of
 from tallystick.workflows.trials.copies import Copies, TrialLog, TrialOutput
 from tallystick.workflows.trials.original import NODE, Original, Plan, arguments_of, is_model, stays_inside, step_of
 from tallystick.workflows.trials.outcome import Trial
@@ -61,6 +65,8 @@ TRIAL_REQUEST_BYTES: Final = 16 * 1024 * 1024
 _DRAWN: Final = ("agent.now", "agent.random_id")
 _UNWIND_S: Final = 0.05
 _SHOWN_CHARS: Final = 2000
+_SLEEP_S: Final[ContextVar[float]] = ContextVar("tallystick_trial_sleep", default=math.inf)
+"""How long the sleep that begins would take. A time says nothing about that, since `now` is the original's."""
 
 
 class Meter:
@@ -97,6 +103,7 @@ class TrialReplay(Replay):
     """The calls of a trial. Every call of a run begins here, so a kind of call that isn't known is never made."""
 
     trial: TrialExecution
+    is_trial = True
 
     async def begin(self, call: Call) -> bool:
         if not await super().begin(call):
@@ -134,7 +141,7 @@ class TrialExecution(Execution):
         calls = copy.copy(runner.store.calls)
         # What is true of a copy must not become the cause of a real write, nor count as the real state's version.
         calls.trackers, calls.versions = ReadTracker(is_on=False), SchemaVersionCache(calls.versions.known)
-        store = WorkflowStore(calls, case.namespace, runner.store.actor)
+        store = type(runner.store)(calls, case.namespace, runner.store.actor)
         self._case, self.plan, self.meter = case, plan, meter
         self.original, self._turns, self.copies = Original(case, plan), Turns(), Copies(case, self.refuse)
         self._stop: TrialStopped | None = None
@@ -164,6 +171,10 @@ class TrialExecution(Execution):
 
     def continue_as(self, successor: Continued) -> NoReturn:
         self.refuse(f"it would have continued as {successor.name}")
+
+    async def sleep(self, until: datetime | Duration, key: str) -> None:
+        with setting(_SLEEP_S, math.inf if isinstance(until, datetime) else milliseconds("until", until) / 1000):
+            await super().sleep(until, key)
 
     async def recorded_now(self, key: str) -> int:
         async def now(_key: str) -> JSON:
@@ -196,7 +207,15 @@ class TrialExecution(Execution):
             self.cancellation.close()
             for task in filter(None, [self._code.future, *self.run.tasks]):
                 task.cancel()
-        return self._trial(result, stored, self._stop or error)
+        return self._trial(result, stored, self._stop or error, await self._original_result())
+
+    async def _original_result(self) -> object:
+        case = self._case
+        with suppress(Exception):  # The annotation may have changed, and its validators may raise anything.
+            if case.status == "done":
+                stored = with_shape(await self.store.values.restored(bytes(case.result)), case.shape)
+                return self._workflow.types.convert("return", stored)
+        return value_of(case.result)
 
     # Calls
 
@@ -227,6 +246,13 @@ class TrialExecution(Execution):
         self._difference = self._difference or ("" if record else f"new: {shown}")
         why = "the original has no outcome for that call" if record else "the original has made no equal call"
         return self.refuse(f"it would have called {shown}, and {why}", call)
+
+    def check_live(self, name: str, kind: str, arguments: object = None) -> None:
+        """End the trial before code that a model has chosen and that has no stored outcome, unless `live` lists it."""
+        if not self.plan.lists(label := f"tool/{name}"):
+            why = f"it would have run {kind} {name}, which has no stored outcome"
+            why += f". If that is safe, add {label!r} to `live`"
+            self._stop_at(why, label, self._without_secrets(lambda: arguments))
 
     def enter_turn(self, runs: Sequence[Record], earlier_tasks: AbstractSet[str]) -> None:
         """Let an adapter run a graph's turn after some of its tasks, in place of the original's steps for it."""
@@ -260,16 +286,18 @@ class TrialExecution(Execution):
 
     async def _wait(self, call: Call, place: float, patience_s: float = 0) -> None:
         await self.suspension.check_not_over()
-        await self._turns.wait(call, place, patience_s)
+        await self._turns.wait(call, place, patience_s, _SLEEP_S.get() if call.label == SLEEP else None)
         await self.suspension.check_not_over()
 
     def refuse(self, why: str, call: Call | None = None) -> NoReturn:
         """End the trial, and unwind the calling code. Any thread may call this."""
+        self._stop_at(why, call.label if call else "", self._arguments(call) if call else None)
+
+    def _stop_at(self, why: str, name: str, arguments: JSON) -> NoReturn:
         if not (self._stop or self.suspension.over.done()):
-            name, arguments = (call.label, self._arguments(call)) if call else ("", None)
             self._stop = TrialStopped(f"the trial has stopped: {why}", name, arguments)
             end = partial(self.suspension.mark_over, unwinds=True)
-            if call:
+            if name and running_loop() is self.run.loop:
                 end()
             else:  # A write may have a task of its own, from which the error first has to get to its caller.
                 self.run.loop.call_soon_threadsafe(self.run.loop.call_later, _UNWIND_S, end)
@@ -279,8 +307,11 @@ class TrialExecution(Execution):
         self.refuse(f"a run would be held here. {difference.divergence.message}")
 
     def _arguments(self, call: Call) -> JSON:
+        return self._without_secrets(partial(arguments_of, call))
+
+    def _without_secrets(self, value: Callable[[], object]) -> JSON:
         with suppress(Invalid, TypeError):
-            return decode(self._redacted(arguments_of(call)))
+            return decode(self._redacted(value()))
         return None
 
     def _shown(self, call: Call) -> str:
@@ -330,19 +361,22 @@ class TrialExecution(Execution):
         self._usage.update(figures)
         self.meter.add(figures)
 
-    def _trial(self, result: object, stored: JSON, error: Exception | None) -> Trial:
+    def _trial(self, result: object, stored: JSON, error: Exception | None, original_result: object) -> Trial:
         left_out = [] if isinstance(error, TrialStopped) else self.original.left_out()
         missing = next((f"left out: {each.name}" for each in left_out if each.has_outcome and _counts(each)), "")
+        text, shape = split_result(b"" if error else self.store.values.text(stored))
         own = msgspec.structs.replace(
             self._case,
             status="failed" if error else "done",
-            result=NULL if error else Raw(self.store.values.text(stored).rstrip()),
+            result=text,
+            shape=shape,
             error=stored_error_text(stored_error(error, self._calls.guard)) if error else "",
             usage=dict(self._usage),
             calls=_nested(self._records),
         )
         state = value_of(newest.value) if (newest := self.copies.own.newest) else None
-        return Trial(error, self._difference or missing, self.output.decoded(), state, result, own, self._case)
+        difference = self._difference or missing
+        return Trial(original_result, error, difference, self.output.decoded(), state, result, own, self._case)
 
 
 def _counts(record: Record) -> bool:

@@ -6,7 +6,7 @@ import itertools
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, cast
 
 from tallystick._model.digests import digest_of
@@ -14,7 +14,7 @@ from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.hosted_tools import acts_at_provider
-from tallystick.runs.identity import ASK, IN_LOOP, RECEIVE, call_digest, name_again, stored_label
+from tallystick.runs.identity import ASK, IN_LOOP, RECEIVE, STEP_LABELS, call_digest, name_again, stored_label
 from tallystick.runs.origin import Origin, arguments_in
 from tallystick.runs.races.first import FIRST
 from tallystick.runs.step_function import StepCall, StepFunction
@@ -46,10 +46,20 @@ class Plan:
     asks_models: bool = False
     at: int = 0
     correction: Sequence[JSON] = ()
+    _known: set[str] = field(default_factory=set, init=False)
 
     def lists(self, label: str) -> bool:
         """Return whether `live` has a label. A person may leave out the file of a function, and `tool/`."""
-        return any(each in self.live for each in (label, label.removeprefix("tool/"), label.rpartition(".")[2]))
+        found = [each for each in (label, label.removeprefix("tool/"), label.rpartition(".")[2]) if each in self.live]
+        self._known.update(found)
+        return bool(found)
+
+    def problem_with(self, names: Iterable[object]) -> str:
+        """Say which name matches no step and nothing that the trials have met, or return an empty text."""
+        for label in STEP_LABELS.copy():
+            self.lists(label)
+        unknown = next((each for each in names if isinstance(each, str) and each not in self._known), None)
+        return "" if unknown is None else f"{unknown!r} is listed as live, but no step or call has that name"
 
     def allows(self, call: Call) -> bool:
         """Return whether a call runs code or asks a model in this trial."""
@@ -62,15 +72,22 @@ class Plan:
         return self.lists(call.label)
 
 
+def listed(live: object) -> list[object]:
+    """Return the items of `live`, which may be a single one."""
+    return [live] if isinstance(live, str) or not isinstance(live, Iterable) else list(live)
+
+
 def live_names(live: Iterable[object]) -> list[str]:
     """Return the names for the steps, tools, frameworks' agents and names that a person has listed."""
     names: list[str] = []
-    for each in [live] if isinstance(live, str) or not isinstance(live, Iterable) else live:
+    for each in listed(live):
         step, name = getattr(each, "_step", None), getattr(each, "name", None)
         if isinstance(each, str):
             names.append(each)
         elif isinstance(step, StepFunction):  # It may be a tool too.
             names += [step.label, f"tool/{getattr(each, '__name__', '')}"]
+        elif isinstance(handoff := getattr(each, "tool_name", None), str):
+            names.append(f"tool/{handoff}")
         elif isinstance(name, str):
             names.append(f"model/{name}" if hasattr(each, "model") else f"tool/{name}")
         elif callable(each) and hasattr(each, "__name__"):
@@ -133,7 +150,10 @@ class Original:
         self._inner: defaultdict[str, list[Record]] = defaultdict(list)
         self._last: dict[str, Record] = {}
         self._digests: dict[str, str] = {}
+        self._reached: dict[str, int] = {}
+        """By their digests and labels, the places of the last model calls that the trial has made unchanged."""
         for each in records:
+            plan.lists(each.name)
             digest = self._digests.setdefault(each.id, each.digest)
             if digest and "#" not in each.id and name_again(each.id) in self._places:  # A retry has replaced it.
                 self._digests[name_again(each.id)] = digest
@@ -151,11 +171,8 @@ class Original:
             return self._happened[call.name]
         left = self._left[label]
         digests = {call.digest, *(_digest_in(call, each) for each in self._scopes[label])}
-        found = next((each for each in left.values() if self._is_equal(call, each, digests)), None)
-        if found is None and is_model(call) and self._plan.asks_models:
-            # A new prompt changes the calls before the chosen one too, which keep their replies all the same.
-            end = self._plan.at + bool(self._plan.correction)
-            found = next((each for each in left.values() if self._places[each.id] < end), None)
+        equal = (each for each in left.values() if self._is_equal(call, each, digests))
+        found = self._reply_for(call, label, list(equal)) if is_model(call) else next(equal, None)
         if found:
             self._last[label] = left.pop(found.id)
         # A framework lists its tools before each request, and the trial may make more requests than the original.
@@ -163,6 +180,26 @@ class Original:
             is_of_adapter(call) and label.startswith("agent/") and label.endswith(("get_tools", "instructions"))
         )
         return found or (self._last.get(label) if is_listing else None)
+
+    def _reply_for(self, call: Call, label: str, equal: Sequence[Record]) -> Record | None:
+        """Prefer a model call with the same request. A changed one never gets a reply that the code has passed over."""
+        left, places = self._left[label].values(), self._places
+        others = left if is_of_adapter(call) else ()  # An agent's turn has another count if an earlier one is gone.
+        if same := next((each for each in (*equal, *others) if self._has_same_request(call, each)), None):
+            self._reached[call.digest] = self._reached[label] = places[same.id]
+            return same
+        found = (each for each in equal if places[each.id] >= self._reached.get(call.digest, 0))
+        # A new prompt changes the calls before the chosen one too, which keep their replies all the same.
+        end = self._plan.at + bool(self._plan.correction) if self._plan.asks_models else 0
+        before = (each for each in left if self._reached.get(label, 0) <= places[each.id] < end)
+        return next(itertools.chain(found, before), None)
+
+    def _has_same_request(self, call: Call, record: Record) -> bool:
+        origin = self._origins[record.id]
+        if not is_of_adapter(call):
+            return origin.given == call.given
+        is_same_input = origin.identity.partition("/")[2] == call.identity.partition("/")[2] != ""
+        return is_same_input and arguments_in(origin.arguments).get("place") == call.arguments.get("place")
 
     def put_back(self, record: Record) -> None:
         """Keep an outcome for a later call, since the one that took it was cancelled first, as in a race."""

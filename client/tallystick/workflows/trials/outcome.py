@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from tallystick._model.json import JSON
 from tallystick.workflows.run_calls import RunCall
-from tallystick.workflows.trials.case import Case, value_of
+from tallystick.workflows.trials.case import Case
 from tallystick.workflows.values import TrialStopped
 
 
@@ -16,6 +16,8 @@ class Trial:
     """What the present code has done on the history of a run. `tallystick.testing.replay_run` returns it.
 
     Attributes:
+        original_result: the result of the original, with the type that the workflow now returns, or as JSON if it
+            doesn't fit that; None unless that run is done.
         error: the error with which the workflow has failed, a `TrialStopped`, or None if it has returned.
         difference: names the first step, tool, question, message or child that only one of the two runs has, or is
             "". Models and the run's own state don't count.
@@ -23,6 +25,7 @@ class Trial:
         state: the copy of the agent's state at its end; None if retention had removed the original's.
     """
 
+    original_result: Any
     error: Exception | None
     difference: str
     output: list[JSON]
@@ -42,11 +45,6 @@ class Trial:
         if self.error is not None:
             raise self.error
         return self._result
-
-    @property
-    def original_result(self) -> JSON:
-        """The result of the original as JSON; None unless that run is done."""
-        return value_of(self._original.result)
 
     @property
     def calls(self) -> list[RunCall]:

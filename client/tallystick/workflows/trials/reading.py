@@ -20,7 +20,7 @@ from tallystick.runs.origin import Origin
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.run_calls import CallReader, RunCall
 from tallystick.workflows.store import WorkflowStore
-from tallystick.workflows.trials.case import NULL, Case, Change, Record, State, check_size, parse, value_of
+from tallystick.workflows.trials.case import Case, Change, Record, State, check_size, parse, split_result, value_of
 from tallystick.workflows.values import STATUSES, TRIAL, RunStatus, steps_name
 
 TRIAL_STEP: Final = "tallystick-trial"
@@ -69,6 +69,7 @@ async def _read_run(store: WorkflowStore, run: workflow_pb2.RunInfo) -> Case:
     states = await _conversations(store, calls)
     with suppress(Compacted):  # A trial needs the state only if its code uses it.
         states[run.agent] = await _state_and_changes(store, run, records)
+    result, shape = split_result(await store.values.load(run.result, None) if status is RunStatus.DONE else b"")
     return Case(
         namespace=store.namespace,
         agent=run.agent,
@@ -78,7 +79,8 @@ async def _read_run(store: WorkflowStore, run: workflow_pb2.RunInfo) -> Case:
         schedule=run.schedule,
         status=status.value,
         arguments=Raw(await store.values.load(run.arguments, None)),
-        result=Raw((await store.values.load(run.result, None)).rstrip()) if status is RunStatus.DONE else NULL,
+        result=result,
+        shape=shape,
         error=await store.error_text(run) if status is RunStatus.FAILED else "",
         usage=cast("dict[str, float]", decode(run.usage or b"{}")),
         states=states,

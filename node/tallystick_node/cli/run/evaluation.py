@@ -8,7 +8,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import aclosing, redirect_stdout
+from contextlib import ExitStack, aclosing, redirect_stdout
 from typing import Any, Final
 
 import click
@@ -105,14 +105,17 @@ def evaluate(connection: Connection, modules: Sequence[str], budget: Mapping[str
     again, but other steps and tools get the outcomes of the original's equal calls, and nothing is stored.
     A trial stops at a call that its original never made. Without --status, it takes runs that are done or failed.
 
-    With --json, each run is one line of JSON. The command exits with 1 if the budget has ended it early.
+    With --json, each run is one line of JSON. The command exits with 1 if the budget has ended it early, or if
+    a name of --live has matched nothing.
 
     \b
     Examples:
       tallystick run eval app.py --workflow ticket --since 7d --limit 50
     """
     spending, rows, errors, out = Spending(budget), list[_Row](), Console(stderr=True), sys.stdout
-    with Progress(console=errors, transient=True, redirect_stdout=False, disable=not errors.is_terminal) as bar:
+    bar = Progress(console=errors, transient=True, redirect_stdout=False, disable=not errors.is_terminal)
+    with ExitStack() as ending, bar:
+        ending.callback(lambda: _print(rows) if rows else None)  # They are paid for, however the command ends.
         task = bar.add_task("Trying runs", total=None)
 
         def report(row: _Row, total: int) -> None:
@@ -126,8 +129,6 @@ def evaluate(connection: Connection, modules: Sequence[str], budget: Mapping[str
 
         with redirect_stdout(sys.stderr):  # What the code prints must not get between the lines of JSON.
             total = asyncio.run(evaluated(load_workflows(modules)))
-    if rows:
-        _print(rows)
     click.echo(f"{total} runs were selected, and the trials have used: {_usage(spending.used) or 'nothing'}", err=True)
     if spending.problem:
         raise CliError(f"the trials have ended early, since {spending.problem}", ExitCode.REFUSED, "Change --budget.")
@@ -164,6 +165,8 @@ async def try_runs(
             report(await _try(client, run, by_name[run.workflow], plan, spending, limit_s), len(runs))
 
     await asyncio.gather(*(work() for _ in range(concurrency)))
+    if runs and not spending.problem and (problem := plan.problem_with(live)):
+        raise CliError(problem, ExitCode.REFUSED, "Give --live a name that `tallystick run calls` shows.")
     return len(runs)
 
 
