@@ -6,6 +6,9 @@ BIN := $(VENV)/bin
 # Nodes are started hundreds of times here: what Python compiles is kept, even where the environment says not to.
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
+DEMO_STAMP := $(VENV)/.installed-for-demo
+# Two installations into one environment must not overlap.
+.NOTPARALLEL:
 
 .PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released lint format proto docs check-generated counts bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
@@ -13,18 +16,21 @@ setup: $(STAMP)
 
 # INSTALLER=uv is several times as fast, but it doesn't read the configuration of pip, such as the address of a mirror.
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+# The demo needs only the product. `make setup` adds the developers' tools to the same environment.
+$(DEMO_STAMP): PACKAGE := .
+$(STAMP): PACKAGE := .[node,dev]
 # An environment is made only once, since making it again with another Python would mix the files of both.
-$(STAMP): pyproject.toml
+$(STAMP) $(DEMO_STAMP): pyproject.toml
 	test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
 ifeq ($(INSTALLER),uv)
 	$(PIP_INSTALL) uv
-	$(BIN)/python -m uv --quiet pip install --python $(BIN)/python -e '.[node,dev]'
+	$(BIN)/python -m uv --quiet pip install --python $(BIN)/python -e '$(PACKAGE)'
 else
-	$(PIP_INSTALL) -e '.[node,dev]'
+	$(PIP_INSTALL) -e '$(PACKAGE)'
 endif
-	touch $(STAMP)
+	touch $@ $(DEMO_STAMP)
 
-demo: setup   ## an agent on a folder store is killed, and continues
+demo: $(DEMO_STAMP)   ## an agent on a folder store is killed, and continues
 	@$(BIN)/python examples/restart/demo.py
 
 demo-cluster: setup   ## three examples: a migration under kill -9, a plan through a partition, lease takeover and offline work
@@ -94,7 +100,7 @@ test-image: setup   ## builds the container images and runs a node and a worker;
 	tests/image/download-inputs $(BIN)/python
 	$(BIN)/python -m pytest -n0 tests/image
 
-test-wheel: setup   ## a new environment with the wheel alone runs the program of the README, also after kill -9
+test-wheel: setup   ## a new environment with the wheel alone has the skill, and runs the program of the README, also after kill -9
 	$(BIN)/python -m tests.installed_wheel
 
 SIM := $(BIN)/python -m tests.seeds
