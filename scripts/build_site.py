@@ -3,6 +3,8 @@
 The pages are written for GitHub, so they are copied and adapted first. Their headings get GitHub's anchors. A file that
 a page links to outside docs/ becomes a page below `repository/`, so the site needs no address of the repository.
 
+For coding assistants, the site also has each page as Markdown, and an index of them in `llms.txt`.
+
 The build fails if a link or an anchor leads nowhere, if a page is missing from the navigation, or if a page of the
 finished site would load something from another host.
 """
@@ -21,12 +23,14 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from scripts.markdown_text import Anchors
+from scripts.markdown_text import Anchors, one_line
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 SETTINGS: Final = ROOT / "scripts" / "site"
 OUTSIDE: Final = "repository"
 """The folder of the site that has the files from outside docs/."""
+SKILL_PAGE: Final = f"{OUTSIDE}/client/tallystick/agents/skills/tallystick/SKILL.md"
+"""The skill's name in the site, which has it because docs/install.md links to it."""
 
 _PICTURES: Final = frozenset({".png", ".svg", ".jpg", ".gif"})
 _LANGUAGES: Final = {".py": "python", ".yml": "yaml", ".service": "ini", ".mjs": "js", ".txt": "text", "": "text"}
@@ -34,6 +38,7 @@ _NOT_SEARCHED: Final = "---\nsearch:\n  exclude: true\n---\n"
 _FENCED: Final = re.compile(r"(^ *```.*?^ *```$)", re.MULTILINE | re.DOTALL)
 _CODE_OR_TARGET: Final = re.compile(r"`[^`]+`|(?<=\]\()(?P<target>[^)\s]+)(?=\))")
 _ITEM: Final = re.compile(r"([-*]|\d+\.) ")
+_PAGE: Final = re.compile(r" (\S+\.md)$", re.MULTILINE)
 _ADDRESS: Final = re.compile(r"""<(\w+)\s[^<>]*?\b(?:href|src)=["']([^"']*)""")
 
 
@@ -73,7 +78,7 @@ class Pages:
         is_inside = path.is_relative_to(self._docs)
         name = path.relative_to(self._docs) if is_inside else OUTSIDE / path.relative_to(self._root)
         suffix = "/index.md" if path.is_dir() else "" if path.suffix in {".md", *_PICTURES} else ".md"
-        return name.as_posix() + suffix
+        return name.as_posix().replace("/.", "/") + suffix  # Zensical and many servers leave hidden folders out.
 
     def _write(self, path: Path) -> None:
         target = self._folder / self._name(path)
@@ -151,7 +156,34 @@ def _lines(text: str, anchors: Anchors) -> Iterator[str]:
 
 def navigation(settings: str) -> list[str]:
     """Return the pages that the navigation of mkdocs.yml names."""
-    return re.findall(r" (\S+\.md)$", settings.partition("\nnav:\n")[2], re.MULTILINE)
+    return _PAGE.findall(settings.partition("\nnav:\n")[2])
+
+
+def llms_text(settings: str, folder: Path) -> str:
+    """Return the index of the prepared pages in `folder`, in the format of llmstxt.org and the navigation's order."""
+    values = dict(re.findall(r"^(site_\w+): (.+)$", settings, re.MULTILINE))
+    lines = [
+        f"# {values['site_name']}\n",
+        f"> {values['site_description']}\n",
+        f"Read [the skill]({SKILL_PAGE}) before you write code. It has the rules, a template and the core calls.",
+    ]
+    for line in settings.partition("\nnav:\n")[2].splitlines():
+        if section := re.fullmatch(r"  - (.+):", line):
+            lines.append(f"\n## {section[1]}\n")
+        elif page := _PAGE.search(line):
+            lines.append(_entry(page[1], (folder / page[1]).read_text(encoding="utf-8")))
+    return "\n".join(lines) + "\n"
+
+
+def _entry(name: str, text: str) -> str:
+    """Return a page's line of the index, with its first two sentences, or its headings if it has no introduction."""
+    text = re.sub(r"\[([^\]]+)\]\([^)]+\)| \{#[^}]*\}|\*\*", r"\1", _FENCED.sub("", text))
+    title, first, *_ = [*map(one_line, re.split(r"\n{2,}", text.strip())), ""]
+    if first.startswith(("#", "|", "- ")):
+        note = "; ".join(re.findall(r"^## (.+)$", text, re.MULTILINE))
+    else:
+        note = " ".join(re.split(r"(?<=[.?]) ", first)[:2])
+    return f"- [{title.removeprefix('# ')}]({name}): {note}".rstrip(": ")
 
 
 def problems_of_site(site: Path) -> Iterator[str]:
@@ -177,7 +209,8 @@ def main() -> int:
     for folder in (source, site):
         shutil.rmtree(folder, ignore_errors=True)
     pages = Pages(ROOT, source / "docs")
-    pages.write(navigation((SETTINGS / "mkdocs.yml").read_text(encoding="utf-8")))
+    settings = (SETTINGS / "mkdocs.yml").read_text(encoding="utf-8")
+    pages.write(navigation(settings))
     shutil.copy(SETTINGS / "mkdocs.yml", source)
     shutil.copy(SETTINGS / "site.css", source / "docs")
     built = subprocess.run([sys.executable, "-m", "zensical", "build", "--strict"], cwd=source, check=False)
@@ -188,6 +221,8 @@ def main() -> int:
     if problems or built.returncode:
         print(*problems, "The site has problems.", sep="\n", file=sys.stderr)
         return 1
+    shutil.copytree(source / "docs", site, dirs_exist_ok=True)
+    (site / "llms.txt").write_text(llms_text(settings, site), encoding="utf-8")
     print("The site is in build/site. To read it: python3 -m http.server --bind 127.0.0.1 --directory build/site")
     return 0
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from scripts import build_site
@@ -62,3 +63,29 @@ def test_problems_of_the_built_site_are_found(tmp_path: Path) -> None:
         "a.html links to c.png, which does not exist",
         "a.html loads https://example.org/a.js from another host",
     ]
+
+
+def test_llms_txt_describes_the_pages_in_the_order_of_the_navigation(tmp_path: Path) -> None:
+    files = {
+        "docs/a.md": "<!-- Generated. -->\n# A\n\nA **step** is [stored](b.md).\nIs it? Yes.\n\nMore.\n",
+        "docs/b.md": "# B\n\n## One\n\n```python\n## comment\n```\n\n## Two\n",
+        "docs/c.md": "# C\n",
+    }
+    nav = "  - Start:\n      - b.md\n      - Inner:\n          - Title: a.md\n  - Rest:\n      - c.md\n"
+    settings = f"site_name: Name\nsite_description: What it is\nnav:\n{nav}"
+    assert _prepare(tmp_path, files, build_site.navigation(settings)) == []
+    head, *sections = build_site.llms_text(settings, tmp_path / "out").split("\n## ")
+    assert head.startswith("# Name\n\n> What it is\n\n")
+    assert sections == [
+        "Start\n\n- [B](b.md): One; Two\n- [A](a.md): A step is stored. Is it?\n",
+        "Rest\n\n- [C](c.md)\n",
+    ]
+
+
+def test_the_links_of_the_real_llms_txt_lead_to_pages(tmp_path: Path) -> None:
+    settings = (build_site.SETTINGS / "mkdocs.yml").read_text(encoding="utf-8")
+    names = build_site.navigation(settings)
+    build_site.Pages(build_site.ROOT, tmp_path).write(names)
+    targets = re.findall(r"\]\(([^)]+)\)", build_site.llms_text(settings, tmp_path))
+    assert targets == [build_site.SKILL_PAGE, *names]
+    assert (tmp_path / build_site.SKILL_PAGE).is_file()
