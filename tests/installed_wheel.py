@@ -1,10 +1,12 @@
 """`make test-wheel`: a new environment with the wheel alone runs the README's program, also after `kill -9`.
 
-`tests/cluster/smoke/test_readme.py` runs the same check in the development environment.
+It also has the skill for coding assistants. `tests/cluster/smoke/test_readme.py` and `tests/cluster/docs/test_skill.py`
+run the same checks in the development environment.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import subprocess
@@ -18,6 +20,7 @@ from tests.cluster.harness.docs import blocks
 from tests.cluster.harness.folder import PROGRAM_S, Store
 
 ROOT = Path(__file__).resolve().parent.parent
+SKILL = "client/tallystick/.agents/skills/tallystick/SKILL.md"
 PAUSE = "time.sleep(1)"
 KILLING_PRINT = """\
 import builtins, os, signal, sys
@@ -77,7 +80,18 @@ def check(folder: Path, programs: Path, environment: Mapping[str, str]) -> None:
         assert re.findall(r'"status": ?"(\w+)"', "".join(runs)) == ["done"], f"Both starts share one run: {runs}"
 
 
+def check_skill(folder: Path, programs: Path) -> None:
+    """Copy the skill into a project with the manual's commands. The second time stands for an upgrade."""
+    (commands,) = (block.text for block in blocks("docs/install.md") if ".agents/skills" in block.text)
+    for _ in range(2):
+        subprocess.run(["sh", "-ec", commands], cwd=folder, env={"PATH": f"{programs}:{os.defpath}"}, check=True)
+    copies = {str(path.relative_to(folder)): path.read_bytes() for path in folder.glob(".agents/**/*.md")}
+    assert copies == {".agents/skills/tallystick/SKILL.md": (ROOT / SKILL).read_bytes()}
+
+
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        check(Path(temporary), install(Path(temporary)), {})
-    print("the wheel alone runs the program of the README")
+        installed = install(Path(temporary))
+        check(Path(temporary), installed, {})
+        check_skill(Path(temporary), installed)
+    print("the wheel alone has the skill, and runs the program of the README")

@@ -9,6 +9,7 @@ from importlib.resources import files
 import pytest
 
 from tests.cluster.harness.docs import ROOT, blocks
+from tests.installed_wheel import SKILL
 
 PROGRAM = """
 from typing import Any, assert_type
@@ -118,7 +119,7 @@ def test_a_checker_finds_the_mistakes_and_nothing_else(checker, tmp_path):
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_the_programs_of_the_manual_pass(checker, tmp_path):
     pages = [each for each in (ROOT / "docs").rglob("*.md") if each.parent.name != "integrations"]
-    for number, page in enumerate([ROOT / "README.md", *sorted(pages)]):
+    for number, page in enumerate([ROOT / "README.md", ROOT / SKILL, *sorted(pages)]):
         programs = {each.file[:-3]: each.text for each in blocks(str(page)) if each.file.endswith(".py")}
         programs = {name: text for name, text in programs.items() if "pydantic_ai" not in text}  # It isn't installed.
         for name, text in programs.items():  # Several pages use the same names for their files.
