@@ -5,8 +5,8 @@ import tallystick
 TICKETS = ["Where is my parcel?", "Please cancel.", "Is it in stock?", "I need an invoice."]
 
 
-@tallystick.model_call(identified_by="ticket")
-def draft(ticket, text):
+@tallystick.model_call
+def draft(text):
     print(f"drafting an answer to '{text}'")
     time.sleep(1)  # Ask a model here.
     return "We are on it."
@@ -20,7 +20,7 @@ def send(ticket, answer, *, effect_key):
 @tallystick.workflow
 def support(agent, tickets):
     for ticket, text in enumerate(tickets, start=1):
-        send(ticket, draft(ticket, text))
+        send(ticket, draft(text))
 
 
 with tallystick.sync.connect("./agents") as client:
