@@ -77,7 +77,9 @@ if TYPE_CHECKING:
     class _Filled[FunctionT]:
         """Such a function as a step, whether it is plain or async."""
 
-        plain: FunctionT
+        # An attribute that can be set would make `FunctionT` invariant, and mypy would then refuse every call below.
+        @property
+        def plain(self) -> FunctionT: ...
 
         def __get__(self, instance: object, owner: type | None = None) -> FilledStep[FunctionT]: ...
         def done(self, *values: object) -> Any: ...
