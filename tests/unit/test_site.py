@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from scripts import build_site
 
 
@@ -82,6 +84,7 @@ def test_llms_txt_describes_the_pages_in_the_order_of_the_navigation(tmp_path: P
     ]
 
 
+@pytest.mark.slow
 def test_the_links_of_the_real_llms_txt_lead_to_pages(tmp_path: Path) -> None:
     settings = (build_site.SETTINGS / "mkdocs.yml").read_text(encoding="utf-8")
     names = build_site.navigation(settings)
