@@ -210,7 +210,7 @@ def _log_errors(core: RaftCore) -> bool:
         return False  # pysyncobj's thread logs it and goes on
 
 
-# 12: no pre-vote and no filter for votes. Linearizable reads: see reads.py.
+# 12: no pre-vote and no filter for votes. Linearizable reads: see read_leases.py.
 
 
 def _tick_alone(core: RaftCore) -> None:

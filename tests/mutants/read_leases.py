@@ -1,4 +1,4 @@
-"""A leader answers linearizable reads alone only while no other node can be elected."""
+"""A leader asks a majority before a linearizable read, and answers alone only while no other node can be elected."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from tallystick_node.consensus import raft, read_lease
 from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.replica import Replica
+from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.sim.host import SimHost
 from tests.mutants.guard import Guard, replaced
 from tests.seeds import read_leases as stories
@@ -26,7 +27,12 @@ def _guard(name: str, removed: Callable[[], AbstractContextManager[object]], sto
     return Guard(name, removed, run, ("stale read",))
 
 
-_init = RaftCore.__init__
+_init, _ready = RaftCore.__init__, ReplicatedLog.ready
+
+
+async def _ready_without_asking(log: ReplicatedLog, read_from: ReadOptions, **options) -> None:
+    if read_from.consistency is not Consistency.LINEARIZABLE:
+        await _ready(log, read_from, **options)
 
 
 def _init_without_pause(core: RaftCore, *args, **kwargs) -> None:
@@ -43,6 +49,7 @@ def _lease_unless_transferring(replica: Replica) -> read_lease.ReadLease | None:
 
 
 GUARDS = (
+    _guard("linearizable-reads", replaced(ReplicatedLog, "ready", _ready_without_asking), stories.leader_is_cut_off),
     _guard("lease-shorter-than-election", replaced(read_lease, "READ_LEASE_S", 0.1), stories.leader_is_cut_off),
     _guard(
         "no-vote-after-broken-link",
