@@ -209,7 +209,7 @@ class _PointCard:
             with ui.element().classes("ts-row justify-between no-wrap"):
                 heading(f"Version {at}" if isinstance(at, str) else f"After update #{at:,}").classes("ts-text")
                 ui.button("Back to now", on_click=close).props("flat dense no-wrap")
-            self._tabs = ui.tabs(value=_CONTENT, on_change=self._open)  # type: ignore[arg-type]  # it takes names too
+            self._tabs = ui.tabs(value=_CONTENT, on_change=self._open)
             with self._tabs.props("dense align=left narrow-indicator breakpoint=0").classes("ts-tabs"):
                 for name in (_CONTENT, _TO_NOW) if isinstance(at, str) else (_CONTENT, _UPDATE, _TO_NOW):
                     ui.tab(name)
