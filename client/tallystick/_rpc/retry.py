@@ -66,7 +66,7 @@ class Failure(Struct):
         error: the error for the caller.
         maybe_applied: the request was sent and may have been applied.
         retry_after_s: the pause that the node requests, or 0.
-        stops: no retry can succeed, whatever the error: the node of a folder cannot start.
+        stops: no retry can succeed, whatever the error: the node of a folder cannot start, or is too old.
         has_other_token: the token was refused, and the next attempt may have another one. Set by `Calls.failed`.
         start_wait_s: time that the attempt waited for the node of a folder to start. The deadline moves by as much.
     """
@@ -252,11 +252,11 @@ def failure_of(rpc: RpcFailure, *, writes: bool, endpoint: str) -> Failure:
                 retry_after_s = min(max(delay_s, 0.0), _MAX_RETRY_AFTER_S)
         if ours is not None:
             return Failure(ours, writes and isinstance(ours, Undecided | Corrupt), retry_after_s)
-    return _without_details(rpc.code(), endpoint, rpc.details() or "no details", writes=writes)
+    return _without_details(rpc.code(), endpoint, rpc.details() or "", writes=writes)
 
 
 def _without_details(code: grpc.StatusCode, endpoint: str, details: str, *, writes: bool) -> Failure:
-    text, is_folder = f"{endpoint}: {details}", endpoint.startswith("/")
+    text, is_folder = f"{endpoint}: {details or 'no details'}", endpoint.startswith("/")
     metadata = {"grpc_status": code.name, **({"folder": endpoint} if is_folder else {})}
     if code in _TRANSPORT and writes:
         return Failure(Undecided(text, metadata=metadata), maybe_applied=True)
@@ -265,7 +265,10 @@ def _without_details(code: grpc.StatusCode, endpoint: str, details: str, *, writ
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _ABOVE_A_SIZE in text:
         return Failure(_too_large(text, metadata))
     if code is grpc.StatusCode.UNIMPLEMENTED:
-        return Failure(Invalid(text, metadata=metadata, advice=_OLDER_FOLDER if is_folder else _OLDER_NODE))
+        text = text if details else f"{endpoint}: the node doesn't know this call"
+        advice = _OLDER_FOLDER if is_folder else _OLDER_NODE
+        # Another node may be upgraded already, but a folder has only one.
+        return Failure(Unavailable(text, reason=Reason.BEHIND, metadata=metadata, advice=advice), stops=is_folder)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:  # too many concurrent calls: the server did not read this one
         return Failure(Overloaded(text, metadata=metadata))
     if code is grpc.StatusCode.PERMISSION_DENIED:

@@ -154,7 +154,7 @@ class Payloads:
     async def _upload_payload(
         self, source: Source, progress: OnPayloadProgress | None, timeout_s: float | None
     ) -> PayloadInfo:
-        reporter = Progress(progress, await asyncio.to_thread(known_size_bytes, source))
+        reporter = Progress(progress, await known_size_bytes(source))
         upload = Upload(
             self._calls, namespace=self._namespace, actor=self._actor, progress=reporter, timeout_s=timeout_s
         )

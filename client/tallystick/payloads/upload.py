@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -65,14 +66,16 @@ class Upload:
             QuotaExceeded: the payload is too large, or the namespace has no space.
             Exception: any exception of reading the source.
         """
-        chunker = Chunker()
+        # The default pool may be full of steps that hang, or that wait for this very upload of their results.
+        thread, loop, chunker = ThreadPoolExecutor(1, "tallystick-upload"), asyncio.get_running_loop(), Chunker()
         try:
             async for piece in pieces:
-                await self._take(await asyncio.to_thread(_complete_chunks, chunker, piece))
-            await self._take(await asyncio.to_thread(_complete_chunks, chunker, None))
+                await self._take(await loop.run_in_executor(thread, _complete_chunks, chunker, piece))
+            await self._take(await loop.run_in_executor(thread, _complete_chunks, chunker, None))
             await self._send_batch()
             await self._wait_below(1)
         finally:
+            thread.shutdown(wait=False)
             for task in self._sending:
                 task.cancel()
             await asyncio.gather(*self._sending, return_exceptions=True)
@@ -175,12 +178,12 @@ def can_be_read_again(source: Source) -> bool:
     return isinstance(source, (*_BYTES, str, os.PathLike))
 
 
-def known_size_bytes(source: Source) -> int | None:
+async def known_size_bytes(source: Source) -> int | None:
     """Return the size if it is known before reading, else None."""
     if isinstance(source, _BYTES):
         return memoryview(source).nbytes
     if isinstance(source, str | os.PathLike):
-        return Path(source).stat().st_size
+        return (await asyncio.to_thread(Path(source).stat)).st_size
     return None
 
 

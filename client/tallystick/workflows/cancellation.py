@@ -68,12 +68,13 @@ class Cancellation:
 
     Attributes:
         open: by their keys, the calls in progress outside steps.
+        has_reached_function: it was delivered before the workflow's function had ended.
         has_threads: a thread has made a call, or an async step has given work to one.
     """
 
     def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
         self.is_wanted = bool(stored.cancel)
-        self.is_delivered = self.has_threads = False
+        self.is_delivered = self.has_reached_function = self.has_threads = False
         self.open: Final[dict[str, Call]] = {}
         self._making: dict[str, Call] = {}
         """The calls in progress outside steps that had no stored outcome, and are being made."""
@@ -462,7 +463,7 @@ class Cancellation:
             self._loop.call_soon_threadsafe(self._warn_of_other_place)
         for task in tasks.values():
             self._threads.take(task, Cancelled)
-        self.is_delivered = self._suspension.knows_cancel = True
+        self._mark_delivered()
         self._to_reach.difference_update(keys)
         self._reached.update(keys)
         self._loop.call_soon_threadsafe(self._note_place, keys)
@@ -528,7 +529,7 @@ class Cancellation:
             self._suspension.expect_cancel()  # Only the first time, or a shielded wait could wake the run for ever.
         elif not (is_same_place or self._is_stopped or (self._to_reach and self._to_reach <= self._held.keys())):
             self._warn_of_other_place()
-        self.is_delivered = self._suspension.knows_cancel = True
+        self._mark_delivered()
         self._reached, self._code.stop_at = set(self._open), ""
         self._threads.take(None, Cancelled)
         self.interrupt_waits()
@@ -574,6 +575,17 @@ class Cancellation:
     def is_pending(self) -> bool:
         """Whether the run is cancelled, and its code has yet to get that cancel."""
         return self.is_wanted and not self.is_delivered
+
+    def ends_chain(self) -> bool:
+        """Return whether a function that has called `continue_as` ends its run, or else leaves any cancel to the next.
+
+        A link that began after the cancel has had its chance, or links that await nothing would go on for ever.
+        """
+        return self.has_reached_function or bool(self._stored.cancel and not self._stored.has_run_before)
+
+    def _mark_delivered(self) -> None:
+        self.is_delivered = self._suspension.knows_cancel = True
+        self.has_reached_function |= not self._code.has_ended
 
     def _note_place(self, keys: list[str]) -> None:
         if self._note(_PLACE) is not None:

@@ -23,6 +23,7 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import lanes
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
+from tallystick.runs.limits.spare_threads import spare_threads
 from tallystick.runs.scope import Scope
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.loop_hooks import start_workflow
@@ -77,6 +78,7 @@ class Code:
         if self.is_blocking:
             self.future = self._start_thread(function)
         else:
+            spare_threads(self._run.loop)  # It has to know the jobs that queue behind a step before that step hangs.
             self.future = self.main = self._run.main_task = start_workflow(self._run.loop, self._awaited(function))
         EXECUTING.add(ref(self.future, EXECUTING.discard))  # A closed event loop calls no callbacks.
         self.future.add_done_callback(self._on_end)

@@ -35,7 +35,7 @@ class Ending:
         self.scopes: dict[Call, Scope] = {}
         """The scope of each attempt whose function has been called."""
         self._cancelled: set[asyncio.Task[Any]] = set()
-        self._has_returned = False
+        self._has_returned = self._continues = False
 
     def attempt_begins(self, call: Call) -> None:
         """Count an attempt that `check` has let pass."""
@@ -70,9 +70,9 @@ class Ending:
             await self._suspension.before_making(scope)
         raise suspended()
 
-    def begin(self, *, has_returned: bool) -> None:
+    def begin(self, *, has_returned: bool, continues: bool) -> None:
         """Call this when the function has ended. The run's calls leave their queues, and take no more messages."""
-        self._has_returned = has_returned
+        self._has_returned, self._continues = has_returned, continues
         self._suspension.wind_down()
         if self._suspension.waits:
             self._suspension.interrupt(Suspended(), self._takes_from_others)
@@ -89,8 +89,8 @@ class Ending:
     async def wait(self, scope: Scope, ended_s: float) -> None:
         """Wait for the attempts that do more than wait. `ended_s` is the loop's time at the function's end."""
         over = self._suspension.over
-        if self._has_returned and not (self._has_budget or scope.run.replay.permits):
-            return  # Nothing counts its steps, and no retry repeats them. One may be endless, as a heartbeat is.
+        if self._has_returned and not (self._continues or self._has_budget or scope.run.replay.permits):
+            return  # Nothing counts, repeats or follows its steps. One may be endless, as a heartbeat is.
         while not over.done() and (call := next(filter(self._is_at_work, self._tasks), None)):
             if scope.run.loop.time() >= ended_s + LAST_ATTEMPTS_S:
                 scope.run.replay.notes.warn(

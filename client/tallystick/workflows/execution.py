@@ -498,7 +498,9 @@ class Execution:
             await self.suspension.check_not_over()
             if self.cancellation.was_missed():  # An earlier execution may have cleaned up.
                 return workflow_pb2.RUN_STATUS_CANCELLED, None
-            if self._stored.has_run_before:
+            if self.successor and self.cancellation.ends_chain():
+                return workflow_pb2.RUN_STATUS_CANCELLED, None
+            if self._stored.has_run_before and not self.successor:
                 self.cancellation.warn_if_outrun()
             if self.run.asking.has_asked:
                 await self.run.asking.warn_of_late_answers()
@@ -525,7 +527,8 @@ class Execution:
     async def _call_function(self, scope: Scope) -> object:
         arguments = await self.store.load(self._stored.arguments)
         problem = self._workflow.unknown_arguments(arguments)
-        if problem and self._stored.cancel and not (self._replay.stored.by_name or self._replay.stored.lasting):
+        has_worked = self._replay.stored.by_name or self._replay.stored.lasting or self._stored.link.number
+        if problem and self._stored.cancel and not has_worked:
             # There is nothing to clean up.
             self.cancellation.is_delivered = True
             raise Cancelled
@@ -560,7 +563,7 @@ class Execution:
         await self._replay.journal.reach(scope, error=error)
         if "hold" in vars(self):
             await self.hold.end_earlier()
-        self.control.ending.begin(has_returned=not (error or code.cancelled()))
+        self.control.ending.begin(has_returned=not (error or code.cancelled()), continues=bool(successor))
         if successor:
             self.successor = successor
             return None

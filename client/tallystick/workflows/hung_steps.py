@@ -3,6 +3,7 @@
 The worker cancels the step's task, as a timeout would, and the step fails with `StepEnded`. That failure is stored like
 any other, so replays need no rule of their own. A thread can't be cancelled, and the code around the step is stuck on
 it. So the worker then gives the run back, and the next execution gets the stored failure on a new thread.
+The old thread may belong to the event loop's default pool, where another then takes its place.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from tallystick._model.step_names import number_of_step
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Invalid, Reason, TallystickError
 from tallystick.runs.call import Call
+from tallystick.runs.limits.spare_threads import spare_threads
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Scope
 from tallystick.v1 import workflow_pb2
@@ -87,6 +89,7 @@ class HungSteps:
             mark_final(error)
             if self._suspension.end_step(scope, error):
                 self._ended.add((asked.step, asked.attempt))
+                spare_threads(scope.run.loop).replace_threads_of(scope.run)
                 if call.caller.is_thread:
                     leaving = asyncio.create_task(self._leave_thread(call, scope))
                     self._suspension.over.add_done_callback(lambda _, task=leaving: task.cancel())  # type: ignore[misc]

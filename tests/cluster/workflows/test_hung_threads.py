@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -86,3 +87,66 @@ async def test_an_async_workflow_ends_without_its_thread(tmp_path):
         assert await run.result(timeout_s=60) == "done"
         released.set()
     assert happened == ["stuck", "fallback"]
+
+
+@tallystick.step(name="stuck-in-pool")
+def stuck_in_pool():
+    happened.append("stuck")
+    released.wait(120)
+
+
+@tallystick.step(name="stuck-with-job")
+async def stuck_with_job():
+    await asyncio.to_thread(stuck_in_pool.plain)
+
+
+@tallystick.step(name="stuck-large")
+def large():
+    return "x" * 1_000_000
+
+
+@tallystick.workflow
+async def in_pool(agent, kind):
+    try:
+        await (asyncio.to_thread(stuck_in_pool) if kind == "plain" else stuck_with_job())
+    except StepEnded:
+        await asyncio.to_thread(note, "fallback")
+
+
+@tallystick.workflow
+async def with_large_result(agent):
+    return len(await asyncio.to_thread(large))
+
+
+def with_pool_of_one(folder, scenario):
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        async with tallystick.connect(folder) as client, client.worker(in_pool, with_large_result):
+            try:
+                await scenario(client)
+            finally:
+                released.set()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+def test_ended_steps_do_not_keep_the_default_pool_full(tmp_path, kind):
+    async def scenario(client):
+        first = await client.agent("a").start(in_pool, kind)
+        await until(lambda: happened)
+        queued = await client.agent("b").start(in_pool, kind)
+        for count, run in enumerate([first, queued], 1):
+            await until(lambda count=count: happened.count("stuck") == count)
+            await until(run.calls)
+            await run.end_step()
+        await until(lambda: happened.count("fallback") == 2)
+
+    with_pool_of_one(tmp_path / "agents", scenario)
+
+
+def test_a_large_result_is_stored_while_its_step_fills_the_default_pool(tmp_path):
+    async def scenario(client):
+        assert await (await client.agent("a").start(with_large_result)).result(timeout_s=60) == 1_000_000
+
+    with_pool_of_one(tmp_path / "agents", scenario)

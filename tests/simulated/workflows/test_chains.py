@@ -164,21 +164,84 @@ def test_the_timeout_and_the_budget_cover_all_links(workflow, options):
     scenario()
 
 
+@tallystick.step(name="link-slow")
+async def slow():
+    happened.append("slow begins")
+    await asyncio.sleep(30)
+    tallystick.usage(dollars=1)
+    happened.append("slow ends")
+
+
 @tallystick.workflow
-async def stubborn(agent):
-    with suppress(asyncio.CancelledError):
-        await agent.sleep(1000)
-    await agent.continue_as(say)
+async def tidy(agent):
+    try:
+        await note("work")
+    except asyncio.CancelledError:
+        await note("cleanup")
+        await note("cleanup ends")
+        raise
+
+
+@tallystick.workflow
+async def before_tidy(agent, how):
+    match how:
+        case "catches":
+            with suppress(asyncio.CancelledError):
+                await agent.sleep(1000)
+        case "beside a step":
+            await asyncio.wait([asyncio.create_task(slow())], timeout=1)
+        case "never awaits":
+            await agent.continue_as(before_tidy, how)
+    await agent.continue_as(tidy)
+
+
+CLEANED_UP = ["cleanup", "cleanup ends"]
+
+
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [
+        ("catches", []),
+        ("never awaits", []),
+        ("queued", CLEANED_UP),
+        ("during the write", CLEANED_UP),
+        ("beside a step", ["slow begins", *CLEANED_UP]),
+    ],
+)
+@simulated()
+async def test_one_link_gets_the_cancel_of_a_chain(cluster, client, monkeypatch, how, expected):
+    write = WorkflowStore.write
+
+    async def after_cancel(store, method, request, key=""):
+        if how == "during the write" and isinstance(request, workflow_pb2.EndRunRequest):
+            await run.cancel()
+        return await write(store, method, request, key)
+
+    monkeypatch.setattr(WorkflowStore, "write", after_cancel)
+    run = await client.agent("a").start(before_tidy, how)
+    async with client.worker(before_tidy):
+        await asyncio.sleep(0.2 if how == "never awaits" else 10)
+        await run.cancel()
+        async with client.worker(tidy):
+            await has_status(run, "cancelled")
+    assert happened == expected and not (await run.info()).warnings
 
 
 @simulated()
-async def test_a_cancel_ends_the_chain_if_the_code_continues_and_if_no_worker_has_the_successor(cluster, client):
-    async with client.worker(stubborn, hand_over):
-        await (run := await waiting_run(client, stubborn)).cancel()
-        await has_status(run, "cancelled")
-        await is_in_link(run := await client.agent("a").start(hand_over), 1)
-    await run.cancel()
-    assert await run.status() == "cancelled"
+async def test_a_link_ends_after_its_running_steps(cluster, client):
+    async with client.worker(before_tidy, tidy):
+        await (run := await client.agent("a").start(before_tidy, "beside a step")).result()
+    assert happened == ["slow begins", "slow ends", "work"] and (await run.info()).usage == {"dollars": 1}
+
+
+@pytest.mark.parametrize("priority", [0, 5])
+@simulated()
+async def test_each_link_queues_behind_its_equals_that_have_waited_longer(cluster, client, priority):
+    run = await client.agent("a").start(count.with_options(priority=priority), 2)
+    await client.agent("b").start(say.with_options(priority=priority))
+    async with client.worker(count, say, concurrency=1):
+        await run.result()
+    assert happened == [2, "said", 1, 0]
 
 
 @tallystick.step(name="link-failure")
@@ -435,7 +498,7 @@ async def test_each_link_asks_and_writes_anew_and_a_step_with_once_per_happens_o
             await is_in_link(run, number)
             await has_status(run, "waiting")
             [question] = [each async for each in client.questions()]
-            await client.answer(question, "yes")
+            await client.answer(question, True)
         assert await run.result() == {"links": 3}
     assert happened == [0, 1, 2, 3]
 

@@ -138,6 +138,31 @@ async def test_a_retry_makes_the_step_again_and_a_late_request_does_not_end_it(c
         await has_status(run, "failed")
 
 
+@tallystick.step(name="hung-once-unkeyed", once_per="order")
+async def once_without_key(order):
+    return await hang()
+
+
+@tallystick.workflow
+async def fails_once(agent, has_key):
+    return await (once if has_key else once_without_key)(1)
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+@simulated()
+async def test_a_retry_asks_before_it_repeats_a_step_with_once_per_and_no_key(cluster, client, has_key):
+    run = await client.agent("a").start(fails_once, has_key)
+    async with client.worker(fails_once):
+        await open_steps(run)
+        await run.end_step()
+        await has_status(run, "failed")
+        happened.append("mended")
+        await run.retry()
+        await has_status(run, "done" if has_key else "waiting")
+    assert happened.count("begin x") == 1 + has_key
+    assert len([each async for each in client.questions()]) == (not has_key)
+
+
 @simulated()
 async def test_only_the_chosen_one_of_parallel_steps_ends(cluster, client):
     run = await client.agent("a").start(in_two_steps)

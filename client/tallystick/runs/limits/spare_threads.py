@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from tallystick.runs.current import CURRENT
 from tallystick.runs.limits.limit_block import AROUND
+from tallystick.runs.threads import end_of
 
 MODEL_JOBS: Final[ContextVar[set[Future[object]] | None]] = ContextVar("tallystick_model_jobs", default=None)
 """The `jobs` of the permit for the last model call of a graph. Its code has no scope, so `AROUND` lacks that permit."""
@@ -19,7 +20,7 @@ MODEL_JOBS: Final[ContextVar[set[Future[object]] | None]] = ContextVar("tallysti
 _STEP_JOBS: Final[ContextVar[tuple[set[Future[object]], ...]]] = ContextVar("tallystick_step_jobs", default=())
 
 REPLACED_THREADS: Final = 256
-"""At most this many threads of a worker stand in for those of plain tools and graph nodes that wait."""
+"""At most this many threads of a worker stand in for those of tools and graph nodes that wait, or of ended steps."""
 
 _TAKEN: Final = object()
 _of_loop: Final[WeakValueDictionary[int, SpareThreads]] = WeakValueDictionary()
@@ -50,6 +51,8 @@ class SpareThreads:
         self._offers: dict[object, Callable[[], object]] = {}
         self._queued: dict[object, Callable[[], bool]] = {}
         """For each job that may still be queued, the function that gives it a thread of its own."""
+        self._running: dict[Future[object], object] = {}
+        """The jobs that threads are doing, each with its run."""
         self.long_waits = self._stand_ins = 0
         self._pools = WeakValueDictionary[object, ThreadPoolExecutor]()
         vars(loop)["run_in_executor"] = self._run_in_executor
@@ -74,6 +77,13 @@ class SpareThreads:
         finally:
             self.long_waits -= 1
 
+    def replace_threads_of(self, run: object) -> None:
+        """Let other threads take the places of those that now work for a run, for as long as they do."""
+        for job, owner in self._running.copy().items():
+            if owner is run and self._running.pop(job, None):
+                (wait := ExitStack()).enter_context(self.standing_in())
+                end_of(job).add_done_callback(lambda _, wait=wait: wait.close())  # type: ignore[misc]
+
     def _end_stand_in(self, _job: object) -> None:
         self._stand_ins -= 1
         self._make_offers()
@@ -97,11 +107,13 @@ class SpareThreads:
                 return _TAKEN
             for jobs in holders:
                 jobs.add(job)
+            self._running[job] = scope and scope.run
             try:
                 return func(*args)
             finally:
                 for jobs in holders:
                     jobs.discard(job)
+                self._running.pop(job, None)
                 job.set_result(None)
 
         first = self._plain(None, run_once)

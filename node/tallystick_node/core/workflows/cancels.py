@@ -68,7 +68,7 @@ def _cancel_one(tables: Tables, number: int, above: PendingCancel, now: int) -> 
     if run is None or run.status.has_ended or (reach is Reach.NO_PLANNED and is_planned(run, now)):
         return []
     run = run._replace(cancel=run.cancel or why)
-    if is_forced or not (run.has_turn and run.started_unix_ms):  # A successor has the turn before it begins.
+    if is_forced or not run.has_turn:
         return end_run(tables, run, RunStatus.CANCELLED, b"null", now, "")
     if run.status is RunStatus.WAITING:
         make_due(tables, run, now)

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Applied, Target
-from tallystick_node.core.workflows.queues import end_run, free_permits, release, withdraw_questions
+from tallystick_node.core.workflows.queues import free_permits, release, withdraw_questions
 from tallystick_node.core.workflows.records import (
     Link,
     Mark,
@@ -41,7 +41,7 @@ _KEPT_OUTPUT_BYTES: Final = limits.RUN_OUTPUT_BYTES // 2
 class ContinueRun(Struct, frozen=True):
     """End the history of a run, and queue it with another workflow and arguments. `unseen` is as in `EndRun`.
 
-    A run that is to be cancelled ends as cancelled instead. A repetition is refused, since the lease has ended.
+    A stored cancel stays for the successor's code. A repetition is refused, since the lease has ended.
     """
 
     time_unix_ms: int
@@ -72,13 +72,10 @@ def continue_run(tables: Tables, command: ContinueRun) -> Applied:
         if (message := rows.taken_by(run.target, taker)) is not None:
             waiting = address(run.number) if message.is_for_one_run else ""
             rows.save_message(message._replace(taker=waiting, taken_unix_ms=0))
-    if run.cancel:
-        events = end_run(tables, run, RunStatus.CANCELLED, b"null", now, command.actor)
-    else:
-        free_permits(tables, run)
-        _save_successor(rows, run, command)
-        refer_to_payloads(tables, run.target, run.number, now, command.arguments)
-        events = release(tables, run, now, command.actor) + withdraw_questions(tables, run, now)
+    free_permits(tables, run)
+    _save_successor(rows, run, command)
+    refer_to_payloads(tables, run.target, run.number, now, command.arguments)
+    events = release(tables, run, now, command.actor) + withdraw_questions(tables, run, now)
     return Applied(RunsResult((rows.run_numbered(run.number) or run,)), tuple(events))
 
 

@@ -435,7 +435,7 @@ class WorkflowTables(Protocol):
         """Return the runs that can be claimed, with timers up to a time; those that are ready longest first.
 
         `now_unix_ms` decides which reservations have run out. With `begun_first`, new runs get only the places that
-        are left by those that have begun.
+        are left by those that have begun. A successor counts as new until its first claim.
         """
         ...
 

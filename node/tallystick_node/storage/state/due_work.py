@@ -37,22 +37,28 @@ class DueWork(WorkflowRows):
         if begun_first and len(due) >= limit:  # Otherwise there is a place for each.
             for kind, until in zip(BEGUN_RUNS, (MAX_INTEGER, until_unix_ms), strict=True):
                 begun += self._due(kind._replace(allowed=queued.allowed, value=queued.value), work, until, limit)
-        return [self._indexed(number) for _, number in list(dict.fromkeys(sorted(begun) + sorted(due)))[:limit]]
+        return [self._indexed(number) for number in self._in_order(begun, due)[:limit]]
 
     def urgent(self, work: Work, until_unix_ms: int, limit: int, now_unix_ms: int) -> Sequence[RunRecord]:
         if "priorities" in self._empty_tables or work.run:
             return ()
         rule, found = self._runs_for(work, now_unix_ms)[0], dict[int, None]()
         for priority in sorted(set(self._ready_priorities(work)), reverse=True):
-            for has_turn in (True, False):
-                due: list[tuple[int, int]] = []
+            with_turn: list[tuple[int, int]] = []
+            others: list[tuple[int, int]] = []
+            for has_turn, due in ((True, with_turn), (False, others)):
                 for has_timer, until in ((False, MAX_INTEGER), (True, until_unix_ms)):
                     kind = urgent_runs(priority, has_turn=has_turn, has_timer=has_timer)
-                    due += self._due(kind._replace(allowed=rule.allowed, value=rule.value), work, until, limit)
-                found |= dict.fromkeys(number for _, number in sorted(due))
-                if len(found) >= limit:
-                    return [self._indexed(number) for number in list(found)[:limit]]
-        return [self._indexed(number) for number in found]
+                    due.extend(self._due(kind._replace(allowed=rule.allowed, value=rule.value), work, until, limit))
+            found |= dict.fromkeys(self._in_order(with_turn, with_turn + others))
+            if len(found) >= limit:
+                break
+        return [self._indexed(number) for number in list(found)[:limit]]
+
+    def _in_order(self, with_turn: list[tuple[int, int]], due: list[tuple[int, int]]) -> list[int]:
+        """Put the runs that have begun first. A successor has the turn, but waits like a new run, since chains last."""
+        begun = [each for each in with_turn if self._indexed(each[1]).started_unix_ms]
+        return list(dict.fromkeys(number for _, number in sorted(begun) + sorted(due)))
 
     def _ready_priorities(self, work: Work) -> Iterator[int]:
         """Yield the priorities that ready runs of these workflows have, and perhaps others."""

@@ -109,11 +109,17 @@ def test_a_broken_connection_leaves_a_write_unknown(code: str) -> None:
         ("UNAUTHENTICATED", errors.Denied),
         ("DATA_LOSS", errors.Corrupt),
         ("INVALID_ARGUMENT", errors.Invalid),
-        ("UNIMPLEMENTED", errors.Invalid),
+        ("UNIMPLEMENTED", errors.Unavailable),
     ],
 )
 def test_bare_statuses(code: str, error: type[errors.TallystickError]) -> None:
     assert type(failure_of(rpc(grpc.StatusCode[code]), writes=False, endpoint="n1").error) is error
+
+
+@pytest.mark.parametrize(("endpoint", "is_final"), [("n1", False), ("/store", True)])
+def test_a_call_that_a_node_does_not_know_is_left_to_another(endpoint: str, is_final: bool) -> None:
+    failure = failure_of(rpc(grpc.StatusCode.UNIMPLEMENTED), writes=True, endpoint=endpoint)
+    assert (failure.error.reason, failure.maybe_applied, failure.is_final) == (Reason.BEHIND, False, is_final)
 
 
 @pytest.mark.parametrize(
