@@ -2244,8 +2244,9 @@ class SyncAgent:
         runs wait for its end. A retry continues the link that has failed.
 
         The call never returns. It leaves the function with a `BaseException`, so `finally` blocks run first. So do
-        `except BaseException` blocks, which must raise it again, and shouldn't undo anything. If the run is being
-        cancelled, it ends as cancelled instead.
+        `except BaseException` blocks, which must raise it again, and shouldn't undo anything. The running steps of
+        other tasks get ten minutes to finish before the successor begins. If the code has caught the run's cancel,
+        the run ends as cancelled instead. A cancel that comes between two links is raised in the later one.
 
         Example:
             @tallystick.workflow
