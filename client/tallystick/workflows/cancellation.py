@@ -579,7 +579,7 @@ class Cancellation:
     def ends_chain(self) -> bool:
         """Return whether a function that has called `continue_as` ends its run, or else leaves any cancel to the next.
 
-        A link that began after the cancel has had its chance, or links that await nothing would go on for ever.
+        A link that began after the cancel has had its chance, or a chain that awaits nothing would never end.
         """
         return self.has_reached_function or bool(self._stored.cancel and not self._stored.has_run_before)
 
