@@ -498,7 +498,7 @@ async def test_each_link_asks_and_writes_anew_and_a_step_with_once_per_happens_o
             await is_in_link(run, number)
             await has_status(run, "waiting")
             [question] = [each async for each in client.questions()]
-            await client.answer(question, True)
+            await client.answer(question, value=True)
         assert await run.result() == {"links": 3}
     assert happened == [0, 1, 2, 3]
 
