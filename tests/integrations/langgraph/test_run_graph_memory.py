@@ -112,7 +112,7 @@ async def long_chat(agent):
         await run_graph(agent, deployed.graph, {"messages": [("user", "Again")]}, {"configurable": {"thread_id": "t"}})
     await asyncio.sleep(120)  # Until it is due, even a cancelled timer keeps the context of its turn.
     gc.collect()
-    return sum(type(each) is HumanMessage and each.content == "Again" for each in gc.get_objects())
+    return sum(type(each) is HumanMessage and vars(each).get("content") == "Again" for each in gc.get_objects())
 
 
 def test_a_run_with_many_turns_does_not_keep_the_conversation_of_each():
