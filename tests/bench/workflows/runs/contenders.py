@@ -56,6 +56,8 @@ class Contender:
             stdout=subprocess.PIPE if talks else self._log,
             stderr=self._log,
             env=os.environ | _NO_TELEMETRY,
+            # Linux shares the cores between sessions first. In one session, a server's many threads starve its worker.
+            start_new_session=True,
         )
         self.pids.append(process.pid)
         self.stack.push_async_callback(process.wait)
