@@ -48,8 +48,8 @@ CASES = {
 LIMITS = {
     ("busy", "worker"): {"calls": 1150, "tasks": 2.2},
     ("busy", "caller"): {"calls": 225},
-    ("busy", "node"): {"calls": 1450, "commands": 5.5},
-    ("blocking", "blocking"): {"calls": 400},
+    ("busy", "node"): {"calls": 1400, "commands": 5.5},
+    ("blocking", "blocking"): {"calls": 380},
 }
 """What has been reached, and a tenth more, since batches vary. Lower a limit when you save work."""
 
