@@ -40,7 +40,7 @@ _COMMANDS: Final = {
     "work": "Execute the runs of workflows until SIGTERM or Ctrl-C.",
     "worker": "List the live workers.",
     "run": "Start, inspect, check, cancel and retry runs of workflows.",
-    "schedule": "List the schedules that start workflows.",
+    "schedule": "List, pause, resume and trigger schedules.",
     "limit": "List the runs that hold or wait for permits.",
     "questions": "List the open questions of agents, oldest first.",
     "answer": "Answer an open question of an agent.",

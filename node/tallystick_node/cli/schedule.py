@@ -19,7 +19,7 @@ _SCHEDULE = click.argument("schedule_name", metavar="SCHEDULE")
 
 @click.group(cls=Group)
 def schedule() -> None:
-    """List, pause, resume and trigger the schedules that start workflows."""
+    """List, pause, resume and trigger schedules."""
 
 
 @schedule.command("list")
