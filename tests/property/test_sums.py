@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tallystick_node.core.workflows.records import RunRecord, RunStatus
 from tallystick_node.storage.checksums import event_sum, key_sum, log_sum, row_sum
-from tallystick_node.storage.state.workflow_schema import portable, run_sum
+from tallystick_node.storage.state.workflow_schema import RUN_COLUMNS, portable, run_sum
 
 NUMBERS = st.integers(0, 2**63 - 1)
 HASHES = st.binary(max_size=40)
@@ -32,7 +32,9 @@ def test_sum_of_a_log(before: tuple[int, str, str, str, int], hash_: bytes, behi
 @given(NUMBERS, st.text() | st.text(st.characters(codec="ascii")), HASHES, st.booleans(), st.sampled_from(RunStatus))
 def test_sum_of_a_run(number: int, text: str, fingerprint: bytes, has_turn: bool, status: RunStatus) -> None:
     run = RunRecord(number, "demo", "a", text, "w", "t", fingerprint, "", 1, 2, status=status, has_turn=has_turn)
-    assert run_sum(run) == row_sum(*portable([int(each) if isinstance(each, int) else each for each in run]))
+    assert run_sum(run) == row_sum(
+        *portable([int(each) if isinstance(each, int) else each for each in run[:RUN_COLUMNS]])
+    )
 
 
 @given(st.tuples(NUMBERS, NUMBERS, NUMBERS, NUMBERS, NUMBERS), HASHES, st.binary(), st.binary())

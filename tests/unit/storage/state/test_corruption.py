@@ -204,7 +204,7 @@ def _written(path: Path, commands: list[Command], filled: int, asked: Sequence[R
         connection.execute("PRAGMA journal_mode = WAL")
         pages = connection.execute("SELECT tbl_name, rootpage FROM sqlite_schema").fetchall()
     data = path.read_bytes()
-    assert len(data) < 90_000
+    assert len(data) < 100_000  # The long tests change each byte.
     return Sound(data, frozenset(page for name, page in pages if name in empty), asked)
 
 
