@@ -37,6 +37,8 @@ def _inside_object(state: dict[str, Json], kind: int, head: str, rest: tuple[str
         return {**state, head: apply_model(state[head], kind, rest, value)}
     if kind in {2, 5}:
         raise Misfit
+    if kind == 9:
+        return state
     made = _leaf(_ABSENT, kind, value)
     for token in reversed(rest):
         made = {token: made}
@@ -71,6 +73,8 @@ def _leaf(current: Json, kind: int, value: Json) -> Json:
             return [value]
         if isinstance(current, list):
             return [*current, value]
+    if kind == 9 and isinstance(current, list):
+        return current[max(0, len(current) - value) :]
     if kind == 6:
         return _added(0 if current is _ABSENT else current, value)
     raise Misfit
