@@ -466,11 +466,11 @@ class GraphTasks(BaseCallbackHandler):
     def _outermost(self, task: Part) -> Part:
         return self._parts.get(task.ns.partition("|")[0], task)
 
-    def on_llm_start(self, serialized: dict[str, Any] | None, prompts: Any, *, run_id: UUID, **event: Any) -> None:
+    def on_llm_start(self, serialized: dict[str, Any] | None, *prompts: Any, run_id: UUID, **event: Any) -> None:
         model = (event.get("metadata") or {}).get("ls_model_name") or (serialized or {}).get("name", "")
         part = self._begin_call(run_id, event, "model", None, self._options.model, model)
         if run_id in self._open:
-            self._records.begin_model(part, prompts, event)
+            self._records.begin_model(part, prompts[0], event)
         part.used = PartialUsage(part.model)
         part.is_silent |= TAG_NOSTREAM in (event.get("tags") or ())
         if self.permits:
