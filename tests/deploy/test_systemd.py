@@ -149,7 +149,6 @@ async def test_a_node_and_its_backups_stay_in_the_sandbox_and_are_restored(tmp_p
     """)
     store = boto3.Session().client("s3", endpoint_url=s3, region_name="us-east-1")
     store.create_bucket(Bucket="timer")
-    store.put_object(Bucket="timer", Key="daily/prod-20200131T120000Z.tar", Body=b"old")
     bucket = f"s3://timer/daily?endpoint={s3}&region=us-east-1"
     variables = {**settings("backup.env", tmp_path), **AWS, "TALLYSTICK_ENDPOINTS": endpoint}
 
@@ -159,6 +158,9 @@ async def test_a_node_and_its_backups_stay_in_the_sandbox_and_are_restored(tmp_p
         for target in (variables["BACKUP_TO"], bucket):
             with traced(BACKUP, tmp_path, {**variables, "BACKUP_TO": target}) as backup:
                 assert await asyncio.to_thread(backup.wait, WITHIN_S) == 0
+            if target != bucket:  # Only a complete backup that the new one covers is ever removed.
+                (first,) = (tmp_path / "var" / "lib" / "tallystick-backups").glob("prod-*.tar")
+                store.put_object(Bucket="timer", Key="daily/prod-20200131T120000Z.tar", Body=first.read_bytes())
         node.send_signal(signal.SIGTERM)
         assert await asyncio.to_thread(node.wait, WITHIN_S) == 0
 
