@@ -362,8 +362,9 @@ class RunHandle[ResultT]:
         """End a hung step, so that the run gets `StepEnded` from it. Return the step's id, without waiting for that.
 
         The step gets no further attempt, and its effect may have happened. The error is stored like any other, so each
-        replay gets it too. If the run doesn't catch it, the run fails, and `retry` makes the step again. If the worker
-        is lost before it has stored the error, the step is made again as after any crash.
+        replay gets it too. If the run doesn't catch it, the run fails, and `retry` makes the step again. For a step
+        with `once_per` and no `effect_key`, it first asks whether the effect has happened. If the worker is lost before
+        it has stored the error, the step is made again as after any crash.
 
         An async step is cancelled, as by `timeout_s`. Nothing can stop a plain function, so its thread stays, and may
         still have its effect after the run has gone on. Its result is dropped, and it can make no further call. The
