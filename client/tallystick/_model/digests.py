@@ -17,3 +17,8 @@ def digest_of(value: JSON) -> str:
     """Return a digest of a JSON value, which does not depend on the order of keys."""
     text = dumps(value, orjson.OPT_SORT_KEYS)
     return hashlib.sha256(text).hexdigest()[:DIGEST_CHARS]
+
+
+def digest_number(value: JSON) -> int:
+    """Return the first 60 bits of that digest, which fit into a signed integer of 64 bits."""
+    return int(digest_of(value)[:15], 16)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from tallystick._model.digests import digest_of
+from tallystick._model.digests import digest_number
 
 BOOKKEEPING: Final = "tallystick."
 """The start of the labels of steps that have no effect, and only store what a run must remember."""
@@ -57,7 +57,7 @@ def prefix_of_delays(token: str) -> str:
 
 def number_of_step(name: str) -> int:
     """Return the number that stands for a step in a request to end it."""
-    return int(digest_of(name)[:15], 16)
+    return digest_number(name)
 
 
 def is_bookkeeping(name: str) -> bool:

@@ -38,7 +38,7 @@ async def end_step(store: WorkflowStore, agent: str, run_id: str, choice: RunCal
     """Ask a run's worker to end a step, and return the step's id. See `RunHandle.end_step`."""
     run = (await store.get(agent, run_id, is_brief=True)).run
     reader = CallReader(store, run)
-    calls = await reader.calls() if run.started_unix_ms else []
+    calls = await reader.calls()
     is_running = run.status == workflow_pb2.RUN_STATUS_RUNNING
     found = [each for each in calls if is_running and _can_end(each) and reader.steps[each.id].epoch == run.epoch]
     if choice is None:

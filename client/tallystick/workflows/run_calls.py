@@ -104,7 +104,7 @@ def chosen_call(calls: Sequence[RunCall], choice: RunCall | int | str) -> RunCal
 
 async def read_calls(store: WorkflowStore, run: workflow_pb2.RunInfo) -> list[RunCall]:
     """Return the calls of a run. See `RunHandle.calls`."""
-    return await CallReader(store, run).calls() if run.started_unix_ms else []
+    return await CallReader(store, run).calls()
 
 
 async def call_to_repeat(store: WorkflowStore, run: workflow_pb2.RunInfo, choice: RunCall | int | str) -> str:
@@ -114,7 +114,7 @@ async def call_to_repeat(store: WorkflowStore, run: workflow_pb2.RunInfo, choice
         Invalid: the run has no such call, or making it again could repeat an effect.
     """
     reader = CallReader(store, run)
-    calls = await reader.calls() if run.started_unix_ms else []
+    calls = await reader.calls()
     chosen, by_id = chosen_call(calls, choice), {each.id: each for each in calls}
     call: RunCall | None = chosen
     while call is not None:
@@ -193,6 +193,8 @@ class CallReader:
         self._requests = _Requests()
 
     async def calls(self) -> list[RunCall]:
+        if not self._run.started_unix_ms:
+            return []
         self.history = history = await self._history()
         details = {name: details_in(step.details) for name, step in self.steps.items()}
         await self._read_bases([delta for each in details.values() for delta in self._requests.add(each)])

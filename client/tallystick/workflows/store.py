@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
-from tallystick._model.digests import digest_of
+from tallystick._model.digests import digest_number
 from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text, to_time
 from tallystick._model.log import Consistency
 from tallystick._model.question_names import is_hold
@@ -606,7 +606,7 @@ def start_request(
     )
     if run_id:
         times = [request.at_unix_ms, request.delay_ms, request.timeout_ms]
-        request.options = int(digest_of([*times, if_busy, budget.decode() if is_own_budget else ""])[:15], 16)
+        request.options = digest_number([*times, if_busy, budget.decode() if is_own_budget else ""])
     return request
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
-from tallystick._model.digests import digest_of
+from tallystick._model.digests import digest_number
 from tallystick._model.tags import check_priority, tag_texts
 from tallystick.errors import Invalid, Reason, Unavailable
 from tallystick.v1 import workflow_pb2
@@ -37,7 +37,7 @@ class Tagging(Struct, frozen=True):
             tagged = workflow_pb2.TaggedWorkflow(workflow=request.workflow, tags=self.tags, priority=self.priority)
             request.tagged.CopyFrom(tagged)
             if is_own and isinstance(request, workflow_pb2.StartRunRequest) and request.options:
-                request.options = int(digest_of([str(request.options), [*self.tags], self.priority])[:15], 16)
+                request.options = digest_number([str(request.options), [*self.tags], self.priority])
 
 
 class TaggedName(str):

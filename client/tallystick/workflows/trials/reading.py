@@ -60,7 +60,7 @@ async def case_of_fork(store: WorkflowStore, run: workflow_pb2.RunInfo) -> Case 
 
 async def _read_run(store: WorkflowStore, run: workflow_pb2.RunInfo) -> Case:
     reader, status, records, size_bytes = CallReader(store, run), STATUSES[run.status], list[Record](), 0
-    calls = await reader.calls() if run.started_unix_ms else []
+    calls = await reader.calls()
     cuts = {each.value.get("call"): each.value["after_s"] for each in reader.notes if each.kind == CUT}
     for call in calls:
         records.append(record := await _record(store, reader, call))

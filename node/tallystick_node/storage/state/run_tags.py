@@ -29,7 +29,9 @@ TAG_TABLES: Final = (
     number INTEGER PRIMARY KEY, times INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
 )
 
-TAG_TABLE_NAMES: Final = ("tags", "priorities", "urgent_runs", "urgent_permits", "overtaken_permits")
+OWNED_TAG_TABLES: Final = ("tags", "priorities", "urgent_runs")
+"""The tables whose rows go with the run or the schedule of their number."""
+TAG_TABLE_NAMES: Final = (*OWNED_TAG_TABLES, "urgent_permits", "overtaken_permits")
 
 _HAS_NO_OWNER: Final = "number NOT IN (SELECT number FROM runs) AND number NOT IN (SELECT number FROM schedules)"
 UNPAIRED_TAG_ROWS: Final = (

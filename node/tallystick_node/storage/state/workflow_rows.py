@@ -23,7 +23,7 @@ from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.buffered_runs import BufferedRuns
 from tallystick_node.storage.state.due_rows import DueRows
 from tallystick_node.storage.state.permits import SqlPermitTables
-from tallystick_node.storage.state.run_tags import tag_rows
+from tallystick_node.storage.state.run_tags import OWNED_TAG_TABLES, tag_rows
 from tallystick_node.storage.state.workflow_schema import (
     Stage,
     checked_row,
@@ -213,7 +213,7 @@ class WorkflowRows:
     def _remove_tags(self, owner: RunRecord | Schedule) -> None:
         """Remove the tags and the priority. Even a deletion of nothing would change the digest of an older entry."""
         if owner.tags or owner.priority:
-            for table in ("tags", "priorities", "urgent_runs"):
+            for table in OWNED_TAG_TABLES:
                 self._delete(table, "number = ?", owner.number)
 
     def _repeated[T](self, query: Callable[..., T], *arguments: object) -> T:

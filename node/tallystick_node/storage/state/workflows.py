@@ -31,7 +31,7 @@ from tallystick_node.storage.state.due_work import DueWork
 from tallystick_node.storage.state.inboxes import Inboxes
 from tallystick_node.storage.state.run_listings import RunListings
 from tallystick_node.storage.state.run_output import RunOutput
-from tallystick_node.storage.state.run_tags import SCHEDULE_COLUMNS, tag_rows
+from tallystick_node.storage.state.run_tags import OWNED_TAG_TABLES, SCHEDULE_COLUMNS, tag_rows
 from tallystick_node.storage.state.run_waits import LINKS, RunWaits
 from tallystick_node.storage.state.workflow_rows import AGENT, IN_QUEUE, QUEUE_ORDER, WorkerNews
 from tallystick_node.storage.state.workflow_schema import TABLES_OF_AGENTS, TABLES_OF_RUNS
@@ -225,7 +225,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
             self._pass_links_up(target.namespace, number)
         for table in TABLES_OF_RUNS:
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {AGENT})", *names)
-        for table, owners in product(("tags", "priorities", "urgent_runs"), ("runs", "schedules")):
+        for table, owners in product(OWNED_TAG_TABLES, ("runs", "schedules")):
             which = f"number IN (SELECT number FROM {owners} WHERE {AGENT})"
             if self._select(table, f"WHERE {which} LIMIT 1", *names):  # As in `_remove_tags`.
                 self._delete(table, which, *names)
