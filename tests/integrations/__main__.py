@@ -30,7 +30,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 NAMES = sorted(path.parent.name for path in HERE.glob("*/versions.toml"))
 LONGEST = "langgraph"
-RELEASED_UNTIL = "2027-01-09"
+RELEASED_UNTIL = (ROOT / ".ci" / "released-until").read_text().strip()
 """Later releases of the frameworks' own dependencies are not installed either. Move it with the newest versions."""
 AT_ONCE = 3
 TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "psutil", "hypothesis")

@@ -32,7 +32,7 @@ _BEARER_ROUTES: Final = APIRouter()
 
 def application(auth: Auth) -> FastAPI:
     """Return the API, whose requests `auth` admits."""
-    app = FastAPI(docs_url=None, redoc_url=None, redirect_slashes=False, generate_unique_id_function=lambda r: r.name)
+    app = FastAPI(docs=None, redirect_slashes=False, generate_unique_id_function=lambda r: r.name)
     app.state.auth = auth
     for router in (agents.router, runs.router, *([_BEARER_ROUTES] if isinstance(auth, BearerAuth) else [])):
         app.include_router(router)
