@@ -40,7 +40,7 @@ your program can reach are on [a page of their own](limits.md).
 _CORE: Final = "tallystick_node.core.limits"
 _STORAGE: Final = "tallystick_node.storage.limits"
 _CONTEXTS: Final = "tallystick_node.contexts.limits"
-_CALLS: Final = "tallystick._rpc.call_limits"
+_CALLS: Final = "tallystick._common.call_limits"
 _ACCESS: Final = "tallystick_node.access.limits"
 _AUDIT: Final = "tallystick_node.access.audit.limits"
 _ENCRYPTION: Final = "tallystick_node.storage.encryption.limits"

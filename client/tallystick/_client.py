@@ -12,7 +12,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from tallystick._cluster.listings import list_agents, list_leases, list_namespaces, list_newest_agents
 from tallystick._cluster.members import Members
 from tallystick._cluster.status import read_any_status, read_status, read_statuses
-from tallystick._encryption.store_keys import StoreKeys, store_keys_of
+from tallystick._common.encryption.store_keys import StoreKeys, store_keys_of
+from tallystick._common.extras import install_advice
+from tallystick._common.keyed_locks import KeyedLocks
+from tallystick._common.shield import shield
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.events import Event, ForkedEvent
 from tallystick._model.json import JSONLike, check_text, key_text
@@ -28,12 +31,9 @@ from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
 from tallystick._rpc.watch import watch
 from tallystick._shared.calls import ClientCalls
-from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._shared.paged_read import PagedRead
 from tallystick._shared.rate_spacing import RateSpacing
 from tallystick._shared.shared_timer import SharedTimer
-from tallystick._util.extras import install_advice
-from tallystick._util.shield import shield
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.overview import read_overview

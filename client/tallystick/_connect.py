@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from tallystick._encryption.store_keys import check_folder_may_be_plain, has_store_keys
+from tallystick._common.encryption.store_keys import check_folder_may_be_plain, has_store_keys
 from tallystick._folder.files import folder_from
 from tallystick._model.consistency import Consistency
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.log import Revision
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint, parse_address

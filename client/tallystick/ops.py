@@ -19,9 +19,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from tallystick._model.conversion import encode_object
 from tallystick._model.json import encode
 from tallystick._model.log import Operation, OperationKind
+from tallystick._model.serialize import encode_object
 from tallystick.errors import Invalid, Reason
 
 __all__ = [

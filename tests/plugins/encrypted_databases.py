@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick._encryption import sqlcipher
+from tallystick._common.encryption import sqlcipher
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys, WrappedKey
 from tallystick_node.storage.encryption.database_keys import encrypted_databases, key_for_salt, keys_for, raw_key
 

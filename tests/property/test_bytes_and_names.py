@@ -11,9 +11,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tallystick import Invalid, pointer, quote, split_pointer, unquote
-from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import decode, encode
+from tallystick._model.serialize import argument_json
 from tallystick.history.diff import same
 from tallystick_node.cli.json_input import read_json
 from tallystick_node.cli.output import indented_json

@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
-from tallystick._model.conversion import to_json
 from tallystick._model.json import decode, encode
+from tallystick._model.serialize import to_json
 from tallystick._model.shaped import decode_result, encode_result, with_shape, with_stored_shape
 from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.large_results import LargeResults

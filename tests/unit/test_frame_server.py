@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tallystick._rpc import frames
-from tallystick._rpc.frames import FrameConnection, is_silent_by, open_frames
+from tallystick._common import frames
+from tallystick._common.frames import FrameConnection, is_silent_by, open_frames
 from tallystick_node.host import frame_server
 from tallystick_node.host.frame_server import FrameServer
 from tests.wait import until

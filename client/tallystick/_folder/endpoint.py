@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption.store_keys import NO_KEYS, StoreKeys, wrong_key
+from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys, wrong_key
 from tallystick._folder.early_start import EarlyStart
 from tallystick._folder.files import (
     CLIENTS_NAME,

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from tallystick._os.private_files import ignore_in_git, make_private_folder
-from tallystick._os.system import IS_WINDOWS, SOCKET_PATH_BYTES
+from tallystick._common.private_files import ignore_in_git, make_private_folder
+from tallystick._common.system import IS_WINDOWS, SOCKET_PATH_BYTES
 from tallystick.errors import Invalid, Reason
 
 CLIENTS_NAME: Final = "clients.lock"
@@ -102,7 +102,7 @@ def socket_name(key: bytes | None) -> str:
     """
     if key is None:
         return SOCKET_NAME
-    from tallystick._encryption.keys import derive  # loads cryptography, which few programs need
+    from tallystick._common.encryption.keys import derive  # loads cryptography, which few programs need
 
     return f"{SOCKET_NAME}-{derive(key, 'socket')[:6].hex()}"
 

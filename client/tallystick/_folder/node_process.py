@@ -10,7 +10,7 @@ import weakref
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
+from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys
 from tallystick.errors import Reason, TallystickError, Unavailable, error_for
 
 MODULE: Final = "tallystick_node.folder"

@@ -14,10 +14,10 @@ from typing import Any, Final
 from tallystick._model.brief import brief, brief_fields
 from tallystick._model.causality import Observed
 from tallystick._model.consistency import Consistency as Consistency
-from tallystick._model.conversion import encode_object
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.names import MAIN as MAIN
+from tallystick._model.serialize import encode_object
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, Final, cast
 from uuid import UUID
 
-from tallystick._model.conversion import is_model
+from tallystick._model.serialize import is_model
 
 OUTLINED_VALUES: Final = 2000
 SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)

@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 from msgspec import Struct
 
+from tallystick._common import call_limits as limits
+from tallystick._common.frames import FrameConnection, open_frames, open_socket_frames
 from tallystick._model.names import QUESTIONS
-from tallystick._rpc import call_limits as limits
-from tallystick._rpc.frames import FrameConnection, open_frames, open_socket_frames
 from tallystick._rpc.token import Token
 from tallystick.v1 import calls_pb2
 

@@ -17,12 +17,12 @@ from weakref import WeakKeyDictionary
 
 import grpc
 
-from tallystick._model.convert import READS
+from tallystick._common.call_limits import RUN_WRITES
+from tallystick._common.cancellation import Background, cancellations, raise_if_cancelled
 from tallystick._model.events import Event
 from tallystick._model.json import Key, check_text, key_text
 from tallystick._model.log import Consistency
-from tallystick._rpc.call_limits import RUN_WRITES
-from tallystick._rpc.cancellation import Background, cancellations, raise_if_cancelled
+from tallystick._model.messages import READS
 from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment
 from tallystick._rpc.retry import LEAST_ATTEMPT_S, Failure, OutageLog, Retry, failure_of, first_attempt_s, has_timed_out

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final, cast
 
 import grpc
 
-from tallystick._model.convert import READS
+from tallystick._common.call_limits import MAX_REQUEST_BYTES
 from tallystick._model.json import to_time
-from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
+from tallystick._model.messages import READS
 from tallystick._rpc.call_stream import FrameOptions, MultiplexedChannel
 from tallystick._rpc.environment import Environment, Routing, SystemEnvironment, Transport
 from tallystick._rpc.tls import Certificates

@@ -22,9 +22,9 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 from msgspec import Struct
 
-from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
+from tallystick._common.call_limits import MAX_REQUEST_BYTES
+from tallystick._common.printable import size
 from tallystick._rpc.repeating import AS_IT_IS
-from tallystick._util.printable import size
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import (
     ERROR_DOMAIN,

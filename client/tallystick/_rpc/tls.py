@@ -10,7 +10,7 @@ from pathlib import Path
 
 import grpc
 
-from tallystick._encryption.pem import Source, is_encrypted, load_pem, read_pem
+from tallystick._common.encryption.pem import Source, is_encrypted, load_pem, read_pem
 from tallystick.errors import Invalid
 
 

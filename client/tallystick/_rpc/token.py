@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import grpc
 
-from tallystick._rpc import call_limits as limits
+from tallystick._common import call_limits as limits
 from tallystick.errors import Invalid, TallystickError, Unavailable
 
 type TokenLike = str | Path | Callable[[], str]

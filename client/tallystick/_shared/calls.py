@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tallystick._encryption.store_keys import StoreKeys
+from tallystick._common.encryption.store_keys import StoreKeys
+from tallystick._common.keyed_locks import KeyedLocks
 from tallystick._model.events import (
     BranchDeletedEvent,
     CheckpointEvent,
@@ -18,7 +19,6 @@ from tallystick._model.json import JSON
 from tallystick._model.log import Mutation
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.session import Session
-from tallystick._shared.keyed_locks import KeyedLocks
 from tallystick._shared.rate_spacing import RateSpacing
 from tallystick._shared.shared_timer import SharedTimer
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers

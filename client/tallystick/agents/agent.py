@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NoReturn, Self, cast, overload
 
 from tallystick import ops
-from tallystick._model import convert
+from tallystick._common.call_limits import REFERENCES_KEPT
+from tallystick._model import messages as convert
 from tallystick._model.causality import Observed
-from tallystick._model.conversion import encode_object
 from tallystick._model.json import (
     JSON,
     JSONLike,
@@ -50,7 +50,7 @@ from tallystick._model.log import (
 )
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
-from tallystick._rpc.call_limits import REFERENCES_KEPT
+from tallystick._model.serialize import encode_object
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.paged_read import PagedRead
 from tallystick._util.must_await import must_await

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.json import ObjectLike, check_text, encode, pointer
 from tallystick._model.log import (
     Checkpoint,
     Revision,
 )
-from tallystick._rpc.selection import CheckpointFilter
+from tallystick._model.selection import CheckpointFilter
 from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import track_point
 from tallystick.agents.writes import Writer

@@ -8,7 +8,7 @@ from contextlib import suppress
 from copy import replace
 from typing import Final
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.log import (
     Consistency,
     Revision,

@@ -9,9 +9,9 @@ from contextlib import nullcontext
 from typing import Any, Final, cast
 
 from tallystick import ops
-from tallystick._model.conversion import encode_object, to_json
 from tallystick._model.json import JSON, decode, encode, key_text, pointer
 from tallystick._model.log import Consistency, Mutation, Operation, Snapshot
+from tallystick._model.serialize import encode_object, to_json
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, Reason, Refused

@@ -9,14 +9,14 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Sequence
 
-from tallystick._model import convert
-from tallystick._model.conversion import encode_object
+from tallystick._model import messages as convert
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
 from tallystick._model.log import (
     Appended,
     Mutation,
 )
 from tallystick._model.names import QUESTIONS
+from tallystick._model.serialize import encode_object
 from tallystick._rpc.calls import Answer, Method
 from tallystick._rpc.for_run import for_run
 from tallystick._rpc.repeating import if_undecided

@@ -12,10 +12,10 @@ from types import ModuleType
 from typing import Any, Final
 
 from tallystick._inspection.closures import captured, lambda_text
-from tallystick._model.conversion import is_model, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.outline import OUTLINED_VALUES, is_record
+from tallystick._model.serialize import is_model, to_json
 from tallystick.errors import Invalid
 from tallystick.runs.implicit_inputs import attribute_names
 

@@ -11,7 +11,7 @@ import asyncio
 import enum
 from typing import Final, NamedTuple
 
-from tallystick._rpc.call_limits import CUT_OFF_S
+from tallystick._common.call_limits import CUT_OFF_S
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S

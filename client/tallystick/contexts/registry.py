@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping
 from typing import Final, cast
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.json import JSONLike, check_text, encode
 from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Consistency, Revision

@@ -19,11 +19,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption.store_file import StoreFile
-from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
-from tallystick._os.private_files import make_private_folder
-from tallystick._os.system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
-from tallystick._util.shield import shield
+from tallystick._common.encryption.store_file import StoreFile
+from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys
+from tallystick._common.private_files import make_private_folder
+from tallystick._common.shield import shield
+from tallystick._common.system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
 from tallystick.contexts.changes import Change, ChangeKind
 from tallystick.contexts.limits import BACKLOG_BYTES, LOG_BYTES, LOG_UPDATES
 from tallystick.contexts.store import AckLevel, RefusedRow, Row, StoredReplica

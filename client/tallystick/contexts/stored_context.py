@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import grpc
 
+from tallystick._common.cancellation import cancellations, raise_if_cancelled
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, check_text, decode, to_unix_ms
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import AttemptError
-from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.retry import Failure, failure_of

@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib.util
 from typing import TYPE_CHECKING
 
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
 from tallystick.http.need import Allow, Need
 from tallystick.http.policy import Policy
 

@@ -9,8 +9,8 @@ from typing import Any, Final
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from tallystick._common.cancellation import cancel_all
 from tallystick._model.json import dumps
-from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import TallystickError, Unavailable
 from tallystick.http import limits, problems
 from tallystick.http.answers import HEADERS

@@ -13,10 +13,10 @@ from typing import Final, Literal, TypeAlias
 
 from starlette.requests import Request
 
+from tallystick._common.cancellation import cancel_all
 from tallystick._model import json_records
 from tallystick._model.json_records import Record
 from tallystick._model.owned_names import prefix_of_questions
-from tallystick._rpc.cancellation import cancel_all
 from tallystick.http.answers import encoded
 from tallystick.http.auth import auth_of
 from tallystick.http.event_stream import END, Put, frame

@@ -11,11 +11,11 @@ from fastapi import APIRouter, Query
 from starlette.requests import Request
 from starlette.responses import Response
 
+from tallystick._common.cancellation import cancel_all
 from tallystick._model import json_records
 from tallystick._model.json import JSON
 from tallystick._model.question_names import is_hold
 from tallystick._model.tags import parse_tags
-from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
 from tallystick.http import limits, models
 from tallystick.http.answers import HEADERS, answer, page

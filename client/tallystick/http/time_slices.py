@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from tallystick._rpc.cancellation import cancel_and_wait
+from tallystick._common.cancellation import cancel_and_wait
 
 
 class TimeSlicer:

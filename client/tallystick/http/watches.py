@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 
-from tallystick._model import convert, json_records
+from tallystick._model import json_records
+from tallystick._model import messages as convert
 from tallystick._model.events import Event
 from tallystick._model.json import check_text
 from tallystick._model.log import Revision

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import metadata
 
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, aclosing, asynccontextmanager, su
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tallystick._rpc.call_limits import REQUEST_LEASES
+from tallystick._common.call_limits import REQUEST_LEASES
 from tallystick._util.late_task import LateTask
 from tallystick._util.routines import routine
 from tallystick.errors import Reason, TallystickError, error_for

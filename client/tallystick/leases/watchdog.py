@@ -26,8 +26,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 
+from tallystick._common.call_limits import REQUEST_LEASES
 from tallystick._model.step_names import readable_name
-from tallystick._rpc.call_limits import REQUEST_LEASES
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.environment import SystemEnvironment
 from tallystick._warnings import WarningCode, warn

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import batched
 from typing import Final
 
-from tallystick._rpc.call_limits import RUNS_RENEWED
+from tallystick._common.call_limits import RUNS_RENEWED
 from tallystick._rpc.calls import Answer
 from tallystick._util.routines import routine
 from tallystick.errors import Refused, StaleOwner, TallystickError

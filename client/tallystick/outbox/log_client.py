@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Container, Mapping, Sequen
 from contextlib import aclosing
 from typing import Any, NamedTuple, Protocol, Self
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.causality import Observed, observed
 from tallystick._model.listings import BranchInfo, LeaseInfo
 from tallystick._model.log import Consistency, DecidedMutation, Mutation, Revision, Snapshot

@@ -18,10 +18,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from tallystick._common.cancellation import run_uncancelled
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
 from tallystick._rpc.calls import check_may_write
-from tallystick._rpc.cancellation import run_uncancelled
 from tallystick._rpc.for_run import record_unchecked
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.retry import wait_s

@@ -15,9 +15,9 @@ from functools import partial
 from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol
 
+from tallystick._common.cancellation import run_uncancelled
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import Mutation
-from tallystick._rpc.cancellation import run_uncancelled
 from tallystick.errors import (
     Compacted,
     Conflict,

@@ -14,9 +14,9 @@ from copy import replace
 from typing import Final, NamedTuple
 
 from tallystick import ops
+from tallystick._common.cancellation import run_uncancelled
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import Mutation, Snapshot
-from tallystick._rpc.cancellation import run_uncancelled
 from tallystick.errors import Overloaded, Refused, Undecided
 from tallystick.history.diff import diff
 from tallystick.history.diff_operations import MUTATION_OPERATIONS, noop_operation, operations

@@ -15,8 +15,8 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
+from tallystick._common.system import OPEN_OR_CREATE, sync_file, sync_folder
 from tallystick._model.log import Consistency
-from tallystick._os.system import OPEN_OR_CREATE, sync_file, sync_folder
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure

@@ -15,10 +15,10 @@ from typing import Final, Literal, NamedTuple, TypeAlias, cast
 
 from msgspec import Struct
 
+from tallystick._common.cancellation import Background
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.shaped import decode_result, encode_result
 from tallystick._model.step_names import readable_name
-from tallystick._rpc.cancellation import Background
 from tallystick._util.context_variables import setting
 from tallystick._util.signatures import signature
 from tallystick._warnings import WarningCode, warn

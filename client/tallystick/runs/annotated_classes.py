@@ -10,8 +10,8 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from tallystick._model.conversion import stored_fields
 from tallystick._model.digests import digest_of
+from tallystick._model.serialize import stored_fields
 from tallystick._util import signatures
 
 field_annotations: Callable[[type], dict[str, object]] = functools.lru_cache(maxsize=1000)(signatures.field_annotations)

@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, cast
 
-from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
+from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs.call import Call

@@ -25,8 +25,8 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from tallystick._model.conversion import is_beyond_json, parts_of, sorted_keys, stored_fields
 from tallystick._model.json import MAX_DEPTH, PayloadRef, decode
+from tallystick._model.serialize import is_beyond_json, parts_of, sorted_keys, stored_fields
 from tallystick._model.shaped import Shape
 from tallystick.errors import Invalid
 from tallystick.runs.losses import SCALARS

@@ -19,8 +19,8 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
-from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
+from tallystick._model.serialize import argument_json
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.history import RunHistory

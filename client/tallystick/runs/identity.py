@@ -19,9 +19,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import PurePath
 from typing import Final
 
-from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
+from tallystick._model.serialize import argument_json
 from tallystick.errors import Invalid, Reason
 
 RUN: Final = "run::"

@@ -1,4 +1,4 @@
-"""Convert stored arguments and results back to their annotated types. `_model/conversion.py` makes their JSON.
+"""Convert stored arguments and results back to their annotated types. `_model/serialize.py` makes their JSON.
 
 - Pydantic, if it is installed, does most of it. The types of the standard library's containers don't need it.
 - What the JSON doesn't say comes from the value's shape (`shapes.py`). A value that would still differ is refused.
@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import orjson
 
 from tallystick._model.binary import START_UTF8
-from tallystick._model.conversion import stored_fields, to_json, with_number_texts
 from tallystick._model.json import JSON, PayloadRef, decode, dumps, encode
+from tallystick._model.serialize import stored_fields, to_json, with_number_texts
 from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason

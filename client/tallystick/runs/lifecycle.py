@@ -22,9 +22,9 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
-from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, decode, to_time
+from tallystick._model.serialize import encode_object
 from tallystick._model.step_names import ERROR, ERROR_CHARS, is_error
 from tallystick._util.caller_thread import Submit
 from tallystick._util.signatures import signature

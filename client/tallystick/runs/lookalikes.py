@@ -13,8 +13,8 @@ import itertools
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from tallystick._model.conversion import stored_fields
 from tallystick._model.digests import digest_of
+from tallystick._model.serialize import stored_fields
 from tallystick.errors import Conflict, Reason
 from tallystick.runs.losses import SCALARS
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple, cast
 
-from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.secret import Secret
+from tallystick._model.serialize import is_model, stored_fields, to_json
 from tallystick.runs.own_objects import is_of_library
 
 SCALARS: Final = frozenset({str, bytes, int, float, bool, type(None)})

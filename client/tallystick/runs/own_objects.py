@@ -18,8 +18,8 @@ from types import SimpleNamespace
 from typing import Any, Final, cast
 from uuid import UUID
 
-from tallystick._model.conversion import is_model, stored_fields
 from tallystick._model.outline import is_handle
+from tallystick._model.serialize import is_model, stored_fields
 
 _NAMED_VALUES: Final = 200
 """`names_in` looks at this many attributes, from the top down."""

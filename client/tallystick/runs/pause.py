@@ -25,7 +25,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextman
 from types import TracebackType
 from typing import Final, Self
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency

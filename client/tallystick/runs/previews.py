@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from tallystick._common.printable import one_line
 from tallystick._model.json import JSON, encode
 from tallystick._util.library_files import is_of_library
-from tallystick._util.printable import one_line
 from tallystick.runs.error_credentials import KNOWN_KINDS, text_without_credentials
 
 if TYPE_CHECKING:

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
 from tallystick._cluster.listings import agent_pages, ended_questions
-from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
@@ -29,6 +28,7 @@ from tallystick._model.log import Consistency, Mutation, Operation, Revision, Sn
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._model.question_names import YES_AND_NO, is_generated, is_hold
+from tallystick._model.serialize import encode_object
 from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch

@@ -42,8 +42,8 @@ from types import MappingProxyType
 from typing import Any, Final, cast
 from zoneinfo import ZoneInfo
 
-from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps
+from tallystick._model.serialize import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.shaped import Shape
 from tallystick._util.lazy_imports import import_pending
 from tallystick.errors import Invalid

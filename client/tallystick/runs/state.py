@@ -12,9 +12,9 @@ import orjson
 from msgspec import Struct
 
 from tallystick import ops
-from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON, decode, encode, split_pointer
 from tallystick._model.log import Operation, OperationKind, Snapshot
+from tallystick._model.serialize import to_json
 from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import canonical, diff, same
 from tallystick.history.diff_operations import MUTATION_OPERATIONS, cost_bytes, operations

@@ -18,9 +18,9 @@ import msgspec
 import orjson
 
 from tallystick._inspection.closures import file_of, has_closure
-from tallystick._model.conversion import argument_json, is_argument, stored_fields, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.serialize import argument_json, is_argument, stored_fields, to_json
 from tallystick._model.shaped import Shape, Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from tallystick._model.conversion import is_model, stored_fields, to_json
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
+from tallystick._model.serialize import is_model, stored_fields, to_json
 from tallystick._util.lazy_imports import import_pending
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid

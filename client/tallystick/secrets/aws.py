@@ -40,7 +40,7 @@ class AWSSecrets(SecretSource):
         profile: str | None = None,
         cache_s: float = CACHE_S,
     ) -> None:
-        from tallystick._encryption.key_services import AwsService
+        from tallystick._common.encryption.key_services import AwsService
 
         self._allow = AllowList(allow, example="prod/crm")
         self.cache_s = checked_cache_s(cache_s)

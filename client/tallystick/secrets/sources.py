@@ -102,7 +102,7 @@ def member(members: object, field: str) -> str:
 @contextmanager
 def service_errors() -> Iterator[None]:
     """Convert the errors of Vault and AWS to those of `Secrets.resolve`."""
-    from tallystick._encryption.key_services import ServiceDownError, ServiceRefusedError
+    from tallystick._common.encryption.key_services import ServiceDownError, ServiceRefusedError
 
     try:
         yield

@@ -27,15 +27,15 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption.key_services import (
+from tallystick._common.encryption.key_services import (
     VAULT_PATH,
     ServiceDownError,
     ServiceRefusedError,
     VaultAnswer,
     VaultService,
 )
-from tallystick._os.private_files import make_private_folder, open_private
-from tallystick._os.system import sync_file, sync_folder
+from tallystick._common.private_files import make_private_folder, open_private
+from tallystick._common.system import sync_file, sync_folder
 from tallystick._rpc.token import TokenLike
 from tallystick.errors import Denied, Invalid, NotFound, Reason, TallystickError, Unavailable
 from tallystick.secrets.limits import SUBJECT_CACHE_S, SUBJECT_CHARS, SUBJECT_KEYS

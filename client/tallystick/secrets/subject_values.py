@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from tallystick._encryption.keys import Cipher, derive
+from tallystick._common.encryption.keys import Cipher, derive
 from tallystick._model.json import MAX_DEPTH, PAYLOAD, JSONLike, decode, encode
 from tallystick.errors import Invalid, NotFound, Reason, Unavailable
 from tallystick.secrets.limits import FETCHES, SUBJECT_KEYS

@@ -43,7 +43,7 @@ class Vault(SecretSource):
         namespace: str | None = None,
         cache_s: float = CACHE_S,
     ) -> None:
-        from tallystick._encryption.key_services import VaultService
+        from tallystick._common.encryption.key_services import VaultService
 
         self._allow = AllowList(allow, example="kv/crm")
         self._mount = mount.strip("/") if mount else None

@@ -13,8 +13,7 @@ from copy import replace
 from functools import partial
 from typing import Final
 
-from tallystick._model import convert
-from tallystick._model.conversion import encode_object
+from tallystick._model import messages as convert
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
 from tallystick._model.json import PAYLOAD, ObjectLike, check_text
@@ -30,6 +29,7 @@ from tallystick._model.log import (
 )
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
+from tallystick._model.serialize import encode_object
 from tallystick._rpc.for_run import WRITER
 from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Protocol, Self
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.json import check_text
 from tallystick._model.log import MAIN, Mutation, Operation
 from tallystick._model.owned_names import owner_of

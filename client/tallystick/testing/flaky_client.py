@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, overload
 
 from tallystick._blocking.portal import unwrapped
 from tallystick._client import Client
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.log import Mutation
 from tallystick._model.names import PAUSES
 from tallystick._rpc.calls import Answer, Method

@@ -17,7 +17,7 @@ from typing import Final, Self
 
 import tallystick
 from tallystick import TLS, Client, Consistency, NodeStatus, TallystickError
-from tallystick._os.forking import prepare
+from tallystick._common.forking import prepare
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.cluster_status import leader_of
 from tallystick.testing.loop_thread import LoopThread

@@ -1,6 +1,6 @@
 """Runs one node as a child process.
 
-- The node ends with this process, even if it is paused: `tallystick._os.forking` starts it.
+- The node ends with this process, even if it is paused: `tallystick._common.forking` starts it.
 - Its log file contains all its runs.
 - It does not inherit `TALLYSTICK_*` environment variables, only those of its plan and its machine.
 - The node's code is not imported here.
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from tallystick._os.forking import ForkedProcess, start_forked
+from tallystick._common.forking import ForkedProcess, start_forked
 from tallystick.testing.node_machine import NodeMachine
 
 _TAIL_BYTES: Final = 4000

@@ -17,9 +17,9 @@ from random import Random
 from typing import Any, Final, NoReturn, cast, overload
 
 from tallystick._blocking.portal import Portal
-from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.limit import Limit
+from tallystick._model.serialize import encode_object
 from tallystick._model.shaped import decode_result, encode_result, with_shape
 from tallystick._util.caller_thread import Submit
 from tallystick._util.must_await import must_await

@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
-from tallystick._model.conversion import check_no_masked_secret, sent_json, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.serialize import check_no_masked_secret, sent_json, to_json
 from tallystick._model.shaped import Shaped
 from tallystick.runs.former_calls import Values, former_runs, has_classes
 from tallystick.runs.json_conversion import Types, sent_shape

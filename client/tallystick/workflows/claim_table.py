@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from tallystick import ops
+from tallystick._common.call_limits import RUNS_READ
 from tallystick._model.json import JSON, JSONLike, pointer
 from tallystick._model.log import Appended, Consistency, Operation, Snapshot
-from tallystick._rpc.call_limits import RUNS_READ
 from tallystick.errors import Conflict, Invalid, Overloaded, Reason
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore

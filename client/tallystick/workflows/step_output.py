@@ -8,9 +8,9 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import orjson
 
-from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.serialize import to_json
 from tallystick._util.lazy import lazy
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.call import Call

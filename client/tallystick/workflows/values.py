@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, cast
 
+from tallystick._common.call_limits import UNSERVED_S
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.question_names import is_hold
 from tallystick._model.tags import tags_of
-from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.v1 import workflow_pb2
 
 TRIAL: Final = "tallystick.trial/"

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import jwt
 
-from tallystick._rpc.call_limits import TOKEN_CHARS
+from tallystick._common.call_limits import TOKEN_CHARS
 from tallystick.errors import Denied
 from tallystick_node.access import limits
 from tallystick_node.access.authentication import behind, expired, unauthenticated

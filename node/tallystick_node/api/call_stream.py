@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, cast
 
 from google.protobuf.message import DecodeError
 
-from tallystick._encryption.pem import load_pem
-from tallystick._rpc.call_limits import FRAME_BYTES
-from tallystick._rpc.frames import FrameConnection
+from tallystick._common.call_limits import FRAME_BYTES
+from tallystick._common.encryption.pem import load_pem
+from tallystick._common.frames import FrameConnection
 from tallystick.errors import Unavailable
 from tallystick.v1 import calls_pb2, calls_pb2_grpc
 from tallystick_node.access.guard import Guard

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from tallystick._common.call_limits import UNSERVED_S
 from tallystick._model.names import JOURNAL_CLAIM
-from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.api import calls

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
-from tallystick._rpc.call_limits import CUT_OFF_S
+from tallystick._common.call_limits import CUT_OFF_S
 from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import common_pb2
 from tallystick_node.consensus.members import FIRST_GROUP

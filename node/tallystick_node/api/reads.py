@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tallystick._rpc.selection import CheckpointFilter, Selection
+from tallystick._model.selection import CheckpointFilter, Selection
 from tallystick.errors import Compacted, Invalid, NotFound, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.v1 import common_pb2, reads_pb2, reads_pb2_grpc, step_pb2
 from tallystick_node.api import calls, messages

@@ -12,10 +12,10 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
+from tallystick._common.call_limits import CUT_OFF_S, RUNS_READ
 from tallystick._model.owned_names import pause_request
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._model.tags import check_tags
-from tallystick._rpc.call_limits import CUT_OFF_S, RUNS_READ
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick.v1 import common_pb2, workflow_pb2_grpc
 from tallystick.v1 import workflow_pb2 as pb

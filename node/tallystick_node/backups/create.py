@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick import __version__
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import Corrupt, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.backups import file

@@ -25,7 +25,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import IO, Final
 
-from tallystick._os.private_files import open_private
+from tallystick._common.private_files import open_private
 from tallystick_node.backups.limits import BACKUP_PART_BYTES
 from tallystick_node.storage.encryption.data_keys import DataKey, WrappedKey
 from tallystick_node.storage.encryption.encrypted_file import EncryptedFileDamagedError, decrypt, encrypt

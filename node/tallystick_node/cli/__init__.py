@@ -23,7 +23,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 # gRPC's fork handlers sometimes abort a child process before it executes its program. No forked process needs them.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
-from tallystick._os.system import IS_WINDOWS, UNIX_MODULES
+from tallystick._common.system import IS_WINDOWS, UNIX_MODULES
 from tallystick._version import __version__
 from tallystick_node.cli.errors import CliError, ExitCode, Group, failure_for
 from tallystick_node.config.values import ConfigError

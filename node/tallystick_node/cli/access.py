@@ -20,9 +20,9 @@ import orjson
 from msgspec import Struct
 
 from tallystick import Client, Conflict, Denied, Invalid, Reason, Revision
+from tallystick._common.printable import one_line, printable
 from tallystick._folder.files import folder_from
 from tallystick._model.json import clock, encode, to_time
-from tallystick._util.printable import one_line, printable
 from tallystick.access import Caller
 from tallystick_node.access import limits
 from tallystick_node.access.identity import Identity, is_plain_name

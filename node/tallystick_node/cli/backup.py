@@ -18,10 +18,10 @@ import click
 
 from tallystick import Revision
 from tallystick._cluster.backup import stream_backup
+from tallystick._common.printable import one_line
+from tallystick._common.private_files import open_private
+from tallystick._common.system import sync_file
 from tallystick._model.json import clock
-from tallystick._os.private_files import open_private
-from tallystick._os.system import sync_file
-from tallystick._util.printable import one_line
 from tallystick.errors import NoLeader, Reason, Unavailable
 from tallystick_node.backups.file import BackupInfo, read_info, unpack
 from tallystick_node.backups.keys import source_keys

@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from tallystick._encryption.pem import read_pem
-from tallystick._os.private_files import make_ignored_folder
+from tallystick._common.encryption.pem import read_pem
+from tallystick._common.private_files import make_ignored_folder
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.parsers import read_node_id
 

@@ -1,6 +1,6 @@
 """Runs nodes as child processes of `tallystick dev`.
 
-- If this process ends for any reason, `tallystick._os.forking` ends its children.
+- If this process ends for any reason, `tallystick._common.forking` ends its children.
 - Each child has its own session, so that a Ctrl-C reaches only this process, which stops the children in order.
 - Children do not inherit `TALLYSTICK_*` environment variables, only options.
 """
@@ -18,8 +18,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick._os.forking import ForkedProcess, start_forked
-from tallystick._os.private_files import make_private_folder, open_private
+from tallystick._common.forking import ForkedProcess, start_forked
+from tallystick._common.private_files import make_private_folder, open_private
 from tallystick_node.config.settings import ENVIRONMENT_PREFIX
 
 _LOG_BYTES_MAX: Final = 64 << 20

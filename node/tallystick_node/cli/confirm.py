@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from tallystick._util.printable import printable
+from tallystick._common.printable import printable
 from tallystick_node.cli.errors import CliError, ExitCode
 
 YES: Final = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

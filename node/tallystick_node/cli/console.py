@@ -13,8 +13,8 @@ from typing import Final
 import click
 
 import tallystick
-from tallystick._rpc.cancellation import cancel_and_wait
-from tallystick._util.extras import install_advice
+from tallystick._common.cancellation import cancel_and_wait
+from tallystick._common.extras import install_advice
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, failure_for
 

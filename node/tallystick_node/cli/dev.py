@@ -16,8 +16,8 @@ import click
 from rich.text import Text
 
 import tallystick
-from tallystick._os.private_files import make_ignored_folder
-from tallystick._util.printable import printable
+from tallystick._common.printable import printable
+from tallystick._common.private_files import make_ignored_folder
 from tallystick_node.cli import child_nodes
 from tallystick_node.cli.child_nodes import ChildNode, LocalNode
 from tallystick_node.cli.errors import CliError, ExitCode

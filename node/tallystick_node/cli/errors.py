@@ -23,7 +23,7 @@ from typing import IO, Any, Final
 
 import click
 
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick.errors import REASONS, Corrupt, Reason, TallystickError, Unavailable, Undecided
 from tallystick_node.config.values import ConfigError
 

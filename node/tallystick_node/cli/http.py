@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 import tallystick
+from tallystick._common.extras import install_advice
 from tallystick._folder.files import folder_from
-from tallystick._util.extras import install_advice
 from tallystick._util.server_signals import stopped_by_signals
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode

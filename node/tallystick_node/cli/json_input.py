@@ -8,7 +8,7 @@ import click
 import orjson
 
 from tallystick import JSON
-from tallystick._util.printable import size
+from tallystick._common.printable import size
 from tallystick.errors import Invalid
 from tallystick.json_text import from_text
 from tallystick.workflows.arguments import Input

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import click
 
-from tallystick._encryption.keys import parse_key
-from tallystick._encryption.pem import is_encrypted, read_pem
-from tallystick._encryption.store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN, key_from_environment
+from tallystick._common.encryption.keys import parse_key
+from tallystick._common.encryption.pem import is_encrypted, read_pem
+from tallystick._common.encryption.store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN, key_from_environment
 from tallystick._folder.files import data_folder_of
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.storage_access import master_key, storage_failures

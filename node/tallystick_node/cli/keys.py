@@ -16,11 +16,11 @@ from typing import Final, TypedDict
 
 import click
 
-from tallystick._encryption.keys import new_key_text
-from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
-from tallystick._os.private_files import make_ignored_folder
-from tallystick._os.system import sync_file, sync_folder
-from tallystick._util.printable import one_line
+from tallystick._common.encryption.keys import new_key_text
+from tallystick._common.encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
+from tallystick._common.printable import one_line
+from tallystick._common.private_files import make_ignored_folder
+from tallystick._common.system import sync_file, sync_folder
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.key_options import (
     FileKeys,

@@ -11,7 +11,7 @@ import click
 
 import tallystick
 from tallystick import AlreadyExists, MemberInfo, NoLeader, Unavailable
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick.errors import Reason
 from tallystick_node.cli.connection import Connection, completer, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group

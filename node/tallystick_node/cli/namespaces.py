@@ -6,7 +6,7 @@ import asyncio
 
 import click
 
-from tallystick._util.printable import printable
+from tallystick._common.printable import printable
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.output import write_json
 

@@ -17,9 +17,9 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from tallystick._common.printable import one_line
+from tallystick._common.printable import size as size
 from tallystick._model.json import clock, dumps
-from tallystick._util.printable import one_line
-from tallystick._util.printable import size as size
 from tallystick_node.cli.units import UNIT_SECONDS
 
 _PIPE_WIDTH = 200

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallystick._common.printable import printable
 from tallystick._util.lazy_imports import names_in
-from tallystick._util.printable import printable
 from tallystick.schemas import Known, SchemaKnowledge, Upcaster
 from tallystick.workflows.decorator import workflows_in
 from tallystick_node.cli.errors import CliError, ExitCode

@@ -11,9 +11,9 @@ from decimal import Decimal
 import click
 
 from tallystick import JSON, Client, Invalid, Question
+from tallystick._common.printable import one_line
 from tallystick._model import json_records
 from tallystick._model.question_names import YES_AND_NO
-from tallystick._util.printable import one_line
 from tallystick.runs.questions import check_answer, why_unfit
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json

@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 
 import click
 
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 
 WATCHED_FILES: Final = 10_000
 """Maximum number of Python files that `tallystick work --reload` watches."""

@@ -13,8 +13,8 @@ import click
 from msgspec import Struct
 
 from tallystick import Revision
-from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE, check_folder_may_be_plain
-from tallystick._util.printable import printable
+from tallystick._common.encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE, check_folder_may_be_plain
+from tallystick._common.printable import printable
 from tallystick_node.access.rules import Mode
 from tallystick_node.backups.access import KeptAccess
 from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError, restore_keys

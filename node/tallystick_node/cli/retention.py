@@ -9,8 +9,8 @@ import click
 from rich.text import Text
 
 from tallystick import RetainedLog, RetentionInfo, RetentionPlan, RetentionPolicy
+from tallystick._common.printable import one_line
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.output import cell, console, pluralize, size, table, write_json

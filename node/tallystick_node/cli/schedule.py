@@ -6,9 +6,9 @@ import asyncio
 
 import click
 
+from tallystick._common.printable import one_line
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.output import cell, console, table, time_cell, write_json

@@ -13,8 +13,8 @@ from rich.console import Console
 from rich.text import Text
 
 from tallystick import JSON, Schema
+from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
-from tallystick._util.printable import one_line, printable
 from tallystick.errors import TallystickError
 from tallystick.schemas import Compatibility, MigrationReport, SchemaCheck
 from tallystick.schemas.registry import AnySchema

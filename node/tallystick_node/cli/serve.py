@@ -14,7 +14,7 @@ from typing import Final
 import click
 import uvloop
 
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.grpc_log import log_grpc_messages
 from tallystick_node.cli.storage_access import master_key, storage_exit_code

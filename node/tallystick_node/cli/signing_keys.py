@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_public_key,
 )
 
-from tallystick._encryption.pem import read_pem
+from tallystick._common.encryption.pem import read_pem
 from tallystick.errors import Corrupt
 from tallystick.history.export_format import ExportEnd, Sign, Signature
 from tallystick_node.cli.errors import CliError, ExitCode

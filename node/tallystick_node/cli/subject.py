@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from tallystick._util.printable import printable
+from tallystick._common.printable import printable
 from tallystick.errors import Invalid
 from tallystick.secrets import FolderKeys, SubjectKeys, VaultKeys
 from tallystick.secrets.limits import SUBJECT_CACHE_S

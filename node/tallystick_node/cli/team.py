@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import click
 
 from tallystick import TeamCheckpoint, Transacted
+from tallystick._common.printable import one_line
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import MAIN, Connection, complete_agent, connection_options, upcasters_option
 from tallystick_node.cli.errors import Group

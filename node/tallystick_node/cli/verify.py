@@ -23,7 +23,7 @@ from rich.text import Text
 
 import tallystick
 from tallystick import BranchInfo, EndpointStatus, StateDigest
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick.errors import Compacted, NotFound, TallystickError, Unavailable, Undecided
 from tallystick.history import Chain, beginning
 from tallystick_node.backups.keys import source_keys

@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick_node.access.audit.files import FOLDER_NAME, numbered_files
 from tallystick_node.access.audit.verify import Report, verify_log
 from tallystick_node.cli.errors import CliError, ExitCode

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, TextIO
 import click
 from msgspec import Struct
 
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick.errors import Corrupt, TallystickError
 from tallystick.history.export_format import LINE_BYTES, ExportedBase, ExportedCheckpoint, ExportEnd
 from tallystick.history.export_reader import ExportReader

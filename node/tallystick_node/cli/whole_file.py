@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
-from tallystick._os.system import sync_file
+from tallystick._common.system import sync_file
 
 
 @contextmanager

@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple, TypedDict
 import click
 
 from tallystick import Workflow
+from tallystick._common.printable import one_line
 from tallystick._inspection.stacks import is_in_pool_task
-from tallystick._util.printable import one_line
 from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S
 from tallystick_node.cli.connection import Connection, connection_options, upcasters_option

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
 from tallystick.secrets import Env
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError, ExitCode

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
 
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
 from tallystick_node.config import settings
 from tallystick_node.config.key_settings import check_encryption, key_variables
 from tallystick_node.config.parsers import OFF, read_endpoint, split_address

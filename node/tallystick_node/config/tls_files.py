@@ -7,7 +7,7 @@ from dataclasses import astuple
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tallystick._encryption.pem import is_encrypted, read_pem
+from tallystick._common.encryption.pem import is_encrypted, read_pem
 from tallystick_node.config.values import ConfigError, TLSConfig
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import grpc
 
-from tallystick._encryption.pem import read_pem
+from tallystick._common.encryption.pem import read_pem
 
 
 class TLSReload:

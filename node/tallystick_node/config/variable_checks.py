@@ -11,7 +11,7 @@ import difflib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
-from tallystick._encryption.store_keys import OF_ENCRYPTION, OF_KUBERNETES
+from tallystick._common.encryption.store_keys import OF_ENCRYPTION, OF_KUBERNETES
 from tallystick_node.config.settings import ENCRYPTION_KEY, ENVIRONMENT_PREFIX, SETTINGS
 from tallystick_node.config.values import ConfigError
 

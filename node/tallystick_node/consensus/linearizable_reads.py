@@ -24,7 +24,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import Reason, TallystickError, Unavailable
 
 

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, StopReason, TallystickError
-from tallystick._util.printable import size as size
+from tallystick._common.printable import size as size
 from tallystick_node.console import limits
 
 _RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")

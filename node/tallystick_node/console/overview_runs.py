@@ -11,8 +11,8 @@ from typing import Final, cast
 from nicegui import ui
 
 from tallystick import Client, ScheduleInfo, WorkerInfo
+from tallystick._common.call_limits import UNSERVED_S
 from tallystick._model.json import decode
-from tallystick._rpc.call_limits import UNSERVED_S
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.clients import first_items

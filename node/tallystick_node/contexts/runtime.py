@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 
 from msgspec import Struct
 
-from tallystick._util.long_lived import LongLivedTasks
+from tallystick._common.long_lived import LongLivedTasks
 from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import cluster_pb2
 from tallystick.worker.v1 import worker_pb2

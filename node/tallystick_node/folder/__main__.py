@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
+from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys
 from tallystick._folder.files import DATA_NAME, NODE_NAME, serving_socket
 from tallystick._folder.limits import START_S
 from tallystick._folder.lock_file import LockFile

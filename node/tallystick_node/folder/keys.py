@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-from tallystick._encryption.store_keys import StoreKeys
+from tallystick._common.encryption.store_keys import StoreKeys
 from tallystick._folder.files import DATA_NAME
 from tallystick_node.storage.encryption.conversion import decrypt_folder
 from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError

@@ -17,7 +17,7 @@ from typing import Final
 
 import uvloop
 
-from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
+from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys
 from tallystick._folder.files import (
     CLIENTS_NAME,
     DATA_NAME,

@@ -1,4 +1,4 @@
-"""Server for connections of frames (`tallystick._rpc.frames`), which clients open with a ticket from a gRPC stream.
+"""Server for connections of frames (`tallystick._common.frames`), which clients open with a ticket from a gRPC stream.
 
 - The first frame is the ticket. A connection without a valid one is closed without an answer.
 - A ticket is valid once, for `TICKET_S` seconds. Until then the connection accepts no frame larger than a ticket.
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tallystick._rpc.frames import FrameConnection
+from tallystick._common.frames import FrameConnection
 
 TICKET_BYTES: Final = 16
 TICKET_S: Final = 10.0

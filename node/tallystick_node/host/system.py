@@ -1,4 +1,4 @@
-"""All that the node does differently on Linux and macOS. It shares `tallystick._os.system` with the client."""
+"""All that the node does differently on Linux and macOS. It shares `tallystick._common.system` with the client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tallystick._os.system import IS_LINUX
+from tallystick._common.system import IS_LINUX
 
 UNREADABLE: Final = frozenset(
     {errno.EIO, errno.EBADMSG, errno.ENODATA, errno.EILSEQ, *([errno.EUCLEAN] if IS_LINUX else [])}

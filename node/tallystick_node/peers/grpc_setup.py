@@ -19,8 +19,8 @@ from typing import Final, NamedTuple, cast
 import grpc
 from msgspec import Struct
 
-from tallystick._encryption.pem import load_pem, read_pem
-from tallystick._rpc.channels import ReplaceableChannel
+from tallystick._common.channels import ReplaceableChannel
+from tallystick._common.encryption.pem import load_pem, read_pem
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.identity import certificate_name

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import grpc
 
-from tallystick._encryption.pem import read_pem
+from tallystick._common.encryption.pem import read_pem
 from tallystick_node.config.tls_files import check_tls_files, digests_of
 from tallystick_node.config.tls_reload import TLSReload
 from tallystick_node.config.values import ConfigError, TLSConfig

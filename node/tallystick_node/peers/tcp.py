@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from tallystick._rpc.frames import FrameConnection, open_frames
+from tallystick._common.frames import FrameConnection, open_frames
 from tallystick.peer.v1.peer_pb2 import ContextReply, LinkStatus
 from tallystick_node.config.parsers import split_address
 from tallystick_node.host.frame_server import FrameServer

@@ -12,7 +12,7 @@ import sys
 from datetime import UTC, datetime
 from typing import Final
 
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 
 # Attributes of every record. All others come from `extra`.
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "color_message"}

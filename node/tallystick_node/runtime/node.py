@@ -18,8 +18,8 @@ from typing import Final, NoReturn
 
 import grpc
 
-from tallystick._util.long_lived import LongLivedTasks
-from tallystick._util.shield import shield
+from tallystick._common.long_lived import LongLivedTasks
+from tallystick._common.shield import shield
 from tallystick.errors import NoLeader
 from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.api.call_stream import FramesAddress, server_context

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from tallystick._rpc.channels import open_channel
+from tallystick._common.channels import open_channel
 from tallystick_node.config.key_settings import key_variables
 from tallystick_node.consensus.sync_thread import SyncThread
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME

@@ -18,8 +18,8 @@ from typing import Final
 import grpc
 from msgspec import Struct
 
-from tallystick._rpc.cancellation import raise_if_cancelled
-from tallystick._util.shield import shield
+from tallystick._common.cancellation import raise_if_cancelled
+from tallystick._common.shield import shield
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import Refusal

@@ -11,7 +11,7 @@ import hashlib
 
 from google.protobuf.message import DecodeError
 
-from tallystick._encryption.keys import KEY_BYTES
+from tallystick._common.encryption.keys import KEY_BYTES
 from tallystick.peer.v1.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart
 from tallystick_node.storage.encryption.data_keys import SALT_BYTES, FileKey
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick_node.storage.encryption.data_keys import FileKey
 from tallystick_node.storage.encryption.database_keys import keys_for
 from tallystick_node.storage.encryption.databases import database_key

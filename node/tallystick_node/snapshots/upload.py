@@ -18,7 +18,7 @@ from typing import Final
 
 import grpc
 
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
 from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import Refusal, SnapshotCounters

@@ -20,8 +20,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption import sqlcipher
-from tallystick._os.system import sync_file
+from tallystick._common.encryption import sqlcipher
+from tallystick._common.system import sync_file
 from tallystick_node.host.system import UNREADABLE, drop_cached
 from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
 from tallystick_node.storage.encryption.errors import KeysError

@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 from typing import Final, Protocol
 
-from tallystick._os.system import sync_data, sync_folder
+from tallystick._common.system import sync_data, sync_folder
 from tallystick_node.host.system import drop_cached
 from tallystick_node.storage.errors import DiskFullError
 

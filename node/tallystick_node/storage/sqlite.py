@@ -17,9 +17,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from tallystick._encryption import sqlcipher
-from tallystick._os.private_files import make_private
-from tallystick._os.system import SQLITE_FULL_SYNC
+from tallystick._common.encryption import sqlcipher
+from tallystick._common.private_files import make_private
+from tallystick._common.system import SQLITE_FULL_SYNC
 from tallystick_node.storage.disk_failures import disk_error
 from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError

@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from tallystick._os.system import sync_file
+from tallystick._common.system import sync_file
 from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.errors import DatabaseDamagedError, DataFolderInUseError, DiskFullError
 from tallystick_node.storage.files import RealFiles

@@ -25,7 +25,7 @@ from websockets.datastructures import Headers
 from websockets.http11 import Request, Response
 from websockets.typing import Origin, Subprotocol
 
-from tallystick._encryption.pem import load_pem
+from tallystick._common.encryption.pem import load_pem
 from tallystick.errors import Reason, TallystickError
 from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.access.audit.log import OK

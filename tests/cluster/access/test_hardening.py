@@ -28,7 +28,7 @@ WITHIN_S = 90.0
 USER = 54321
 KEY_IN_MEMORY = f"""
 import os, pathlib
-from tallystick._os.system import memory_file
+from tallystick._common.system import memory_file
 from tallystick_node.host.system import harden_process
 harden_process()
 if os.geteuid() == 0:

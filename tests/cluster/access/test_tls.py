@@ -18,7 +18,7 @@ import pytest_asyncio
 
 import tallystick
 from tallystick import TLS, Consistency, Unavailable, ops
-from tallystick._encryption.pem import read_pem
+from tallystick._common.encryption.pem import read_pem
 from tallystick.peer.v1 import peer_pb2
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually

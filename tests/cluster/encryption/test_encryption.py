@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tallystick import ops
-from tallystick._encryption.keys import new_key_text
+from tallystick._common.encryption.keys import new_key_text
 from tallystick.testing import LocalCluster
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually

@@ -11,7 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tallystick._encryption.key_services import ServiceDownError, VaultService
+from tallystick._common.encryption.key_services import ServiceDownError, VaultService
 from tallystick.errors import NotFound, Reason
 from tallystick.secrets import FolderKeys
 from tallystick.sync import connect as connect_blocking

@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from tallystick import RetentionPolicy, TallystickError, emit, ops, workflow
-from tallystick._encryption.keys import parse_key
+from tallystick._common.encryption.keys import parse_key
 from tallystick.runs.large_results import INLINE_BYTES
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually

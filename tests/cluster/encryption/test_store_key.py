@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 import tallystick
 from tallystick import ops
-from tallystick._encryption.keys import new_key_text
+from tallystick._common.encryption.keys import new_key_text
 from tallystick.errors import Denied, Reason
 from tallystick.integrations._connection import Connection
 from tallystick_node.cli import main
@@ -29,7 +29,7 @@ with tallystick.sync.connect(sys.argv[1], timeout_s=60) as client:
 """
 NODE_ON_A_FULL_DISK = """
 import os, pathlib, shutil, sys, types
-from tallystick._encryption.store_keys import store_keys_of
+from tallystick._common.encryption.store_keys import store_keys_of
 from tallystick_node.folder import process
 folder = pathlib.Path(sys.argv[1])
 shutil.disk_usage = lambda _: types.SimpleNamespace(free=0, total=2**40, used=2**40)

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tallystick._os import system as client_system
+from tallystick._common import system as client_system
 from tallystick.testing import LocalCluster, SyncLocalCluster
 from tests.cluster.folder.test_folder import HOLD_LEASE
 from tests.cluster.harness.folder import PROGRAM_S, Store

@@ -20,8 +20,8 @@ from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
 import tallystick.v1
-from tallystick._rpc.call_limits import FRAME_BYTES
-from tallystick._rpc.frames import FrameConnection, open_frames
+from tallystick._common.call_limits import FRAME_BYTES
+from tallystick._common.frames import FrameConnection, open_frames
 from tallystick.v1 import calls_pb2, calls_pb2_grpc, state_pb2
 from tests.cluster.harness.access import AccessCluster
 

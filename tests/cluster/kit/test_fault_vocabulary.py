@@ -12,7 +12,7 @@ from itertools import permutations, product
 import pytest
 
 from tallystick import Consistency, NotFound, Reason, Unavailable, Undecided, ops
-from tallystick._rpc.call_limits import FRAMES_FROM_CALL
+from tallystick._common.call_limits import FRAMES_FROM_CALL
 from tallystick.testing import LocalCluster, SimCluster, SyncLocalCluster, eventually
 
 WAIT_S = 60.0

@@ -243,7 +243,7 @@ def test_an_agent_that_is_created_again_has_none_of_its_old_states():
 
 
 def test_overlapping_paths_have_a_limit(monkeypatch):
-    monkeypatch.setattr("tallystick._rpc.call_limits.READ_PARTS_BYTES", 150)
+    monkeypatch.setattr("tallystick._common.call_limits.READ_PARTS_BYTES", 150)
 
     async def scenario(_cluster, client):
         await client.agent("a").append(ops.set("/a", "x" * 100))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tallystick import Compacted, Mutation, NotFound, Overloaded, ops
-from tallystick._rpc import selection
+from tallystick._model import selection
 from tallystick_node.api.reads import ReadServicer
 from tallystick_node.core import limits
 from tallystick_node.storage.sqlite import SqliteConnection

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tallystick import Agent, Client, StepStatus, Unavailable, ops
-from tallystick._rpc.cancellation import END_S
+from tallystick._common.cancellation import END_S
 from tallystick.testing import SimCluster
 
 TTL_S = 600.0

@@ -9,7 +9,7 @@ from contextlib import aclosing
 import pytest
 
 import tallystick
-from tallystick._rpc import call_limits
+from tallystick._common import call_limits
 from tallystick_node.api import call_dispatch, limits
 from tests.simulated.workflows.harness import has_happened, note, output_of, simulated
 

@@ -16,7 +16,7 @@ from typing_extensions import TypedDict
 
 import tallystick
 from tallystick import Invalid, ops
-from tallystick._model.conversion import to_json
+from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped
 from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.previews import error_line

@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 import pytest
 
+from tallystick._common.printable import one_line
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
 from tallystick.schemas import Upcaster
 from tallystick_node.cli import json_input
 from tallystick_node.cli.agent.edit import _from_file

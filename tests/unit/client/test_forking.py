@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tallystick._os.forking import ForkedProcess, start_forked
+from tallystick._common.forking import ForkedProcess, start_forked
 from tallystick.testing.ports import FreeAddresses
 from tests.wait import until_sync
 
@@ -83,7 +83,7 @@ def test_nothing_is_left_of_a_process_that_is_killed(tmp_path: Path, forks: int)
     """Also where a fork of it goes on, which has all that was open in it."""
     program = f"""
 import os, sys
-from tallystick._os.forking import start_forked
+from tallystick._common.forking import start_forked
 node = start_forked(sys.argv[1:], os.environ, 2)
 if not {forks} or os.fork():
     print(node.pid, flush=True)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tallystick._shared.keyed_locks import KeyedLocks
+from tallystick._common.keyed_locks import KeyedLocks
 
 
 @pytest.mark.parametrize("cancel", ["never", "while it waits", "just before the release", "just after the release"])

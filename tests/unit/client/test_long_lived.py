@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from tallystick._util.long_lived import LongLivedTasks, StrayCancelError
+from tallystick._common.long_lived import LongLivedTasks, StrayCancelError
 from tallystick_node.sim.loop import SimLoop
 
 

@@ -8,7 +8,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from tallystick._os.private_files import make_private, make_private_folder
+from tallystick._common.private_files import make_private, make_private_folder
 from tallystick_node.storage.state.database import Database
 
 

@@ -20,11 +20,11 @@ from click.testing import CliRunner
 
 import tallystick
 from tallystick import connect, ops
-from tallystick._encryption import sqlcipher
-from tallystick._encryption.keys import new_key_text
-from tallystick._encryption.store_keys import NO_KEYS, StoreKeys, store_keys_of
+from tallystick._common.encryption import sqlcipher
+from tallystick._common.encryption.keys import new_key_text
+from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys, store_keys_of
+from tallystick._common.system import lock_file
 from tallystick._model.log import Mutation
-from tallystick._os.system import lock_file
 from tallystick.contexts import sqlite_store
 from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.errors import Conflict, Corrupt, Denied, Invalid, Overloaded, Reason
@@ -40,8 +40,8 @@ STEPS = ["checkpointed", "left WAL mode", "exported", "verified", "synced", "ren
 OPEN = """
 import os, sys
 from pathlib import Path
-from tallystick._encryption import sqlcipher
-from tallystick._encryption.store_keys import StoreKeys
+from tallystick._common.encryption import sqlcipher
+from tallystick._common.encryption.store_keys import StoreKeys
 from tallystick.outbox.storage import OutboxStorage
 convert = sqlcipher.convert
 sqlcipher.convert = lambda *given: convert(*given[:3], lambda step: os._exit(9) if step == sys.argv[2] else given[3](step))

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 import tallystick
 from tallystick import ops
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time, to_unix_ms
 from tallystick._rpc.endpoint import parse_address
 from tallystick._rpc.session import MAX_GROUPS, Session

@@ -33,6 +33,6 @@ def test_a_run_stores_the_code_under_the_key_that_earlier_releases_used():
 
 def test_every_warning_has_a_code_and_every_code_is_used():
     sources = {path.relative_to(CLIENT).as_posix(): path.read_text(encoding="utf-8") for path in CLIENT.rglob("*.py")}
-    assert {name for name, text in sources.items() if ".warning(" in text} == {"_warnings.py", "_util/long_lived.py"}
+    assert {name for name, text in sources.items() if ".warning(" in text} == {"_warnings.py", "_common/long_lived.py"}
     used = {name for text in sources.values() for name in re.findall(r"WarningCode\.(\w+)", text)}
     assert used == {code.name for code in WarningCode}

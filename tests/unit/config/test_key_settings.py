@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from tallystick._encryption.keys import new_key_text
+from tallystick._common.encryption.keys import new_key_text
 from tallystick_node.cli import main
 from tallystick_node.config.loading import load
 from tallystick_node.config.values import ConfigError

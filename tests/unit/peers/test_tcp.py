@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tallystick._rpc.frames import FrameConnection, open_frames
+from tallystick._common.frames import FrameConnection, open_frames
 from tallystick.peer.v1.peer_pb2 import Frame, LinkStatus
 from tallystick_node.host import frame_server
 from tallystick_node.peers import tcp

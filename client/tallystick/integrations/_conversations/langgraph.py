@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from tallystick._common.printable import size
 from tallystick._model.json import JSON
 from tallystick._model.log import DecidedMutation, OperationKind
 from tallystick._model.names import quote
-from tallystick._util.printable import size
 from tallystick.errors import Compacted
 from tallystick.integrations._conversations.messages import (
     Conversation,

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from tallystick._util.printable import size
+from tallystick._common.printable import size
 
 if TYPE_CHECKING:
     from tallystick._client import Client

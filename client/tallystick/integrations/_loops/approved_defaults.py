@@ -18,8 +18,8 @@ from functools import reduce
 from operator import getitem
 from typing import Any, Final, cast
 
-from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON, pointer, split_pointer
+from tallystick._model.serialize import to_json
 from tallystick.errors import Invalid
 from tallystick.runs.questions import schema_validator
 

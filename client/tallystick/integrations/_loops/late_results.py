@@ -13,9 +13,9 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, Final, NamedTuple
 
+from tallystick._common.shield import shield
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._util.shield import shield
 from tallystick._warnings import WarningCode
 from tallystick.errors import NotFound
 from tallystick.integrations._loops.ends import LoopEnd

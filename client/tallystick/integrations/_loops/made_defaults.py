@@ -16,9 +16,9 @@ from typing import Any, Final
 from pydantic import BaseModel, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
-from tallystick._model.conversion import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.serialize import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.approved_defaults import Schema, omits_marked_field, unstated_defaults
 from tallystick.integrations._loops.loop import Loop, model_output_digest

@@ -13,7 +13,7 @@ from google.adk.sessions import BaseSessionService, Session, State
 from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsResponse
 
 from tallystick._client import Client
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.integrations._connection import Connected, Connection, Store
 from tallystick.integrations._values import unpack
 from tallystick.integrations.google_adk import _sessions

@@ -18,7 +18,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from typing_extensions import is_typeddict
 
-from tallystick._model.conversion import is_model
+from tallystick._model.serialize import is_model
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.round_trips import changed_field, nested_values

@@ -29,7 +29,7 @@ from langgraph.errors import GraphBubbleUp
 from langgraph.version import __version__
 
 from tallystick._client import Client
-from tallystick._rpc.cancellation import cancellations
+from tallystick._common.cancellation import cancellations
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Undecided
 from tallystick.integrations._connection import Connection

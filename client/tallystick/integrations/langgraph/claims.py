@@ -17,7 +17,7 @@ from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
 from langgraph.types import Command
 
 from tallystick._client import Client
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
 from tallystick.integrations._connection import Connection
 from tallystick.integrations.langgraph import interrupts, reading, values

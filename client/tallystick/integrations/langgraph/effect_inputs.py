@@ -13,10 +13,10 @@ from langchain_core.messages import BaseMessage
 from pydantic import BaseModel
 
 from tallystick._inspection.closures import captured
-from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.secret import Secret
+from tallystick._model.serialize import argument_json
 
 _DEPTH: Final = 8
 """How deep an argument that is not JSON is searched for parts that are."""

@@ -18,7 +18,7 @@ from uuid import UUID
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.types import Send
 
-from tallystick._model.conversion import is_model, parts_of, stored_fields
+from tallystick._model.serialize import is_model, parts_of, stored_fields
 from tallystick.integrations.langgraph import values
 
 CHECKED_VALUES: Final = 1000

@@ -31,9 +31,9 @@ from openai.types.responses import Response, ResponseCompletedEvent
 from pydantic import BaseModel, TypeAdapter
 from pydantic_core import to_jsonable_python
 
-from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
 from tallystick._model.outline import is_record
+from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import Struct, field
 
+from tallystick._common.keyed_locks import KeyedLocks
+from tallystick._common.shield import shield
 from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, Limit, circle_at
 from tallystick._model.log import Consistency
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
-from tallystick._shared.keyed_locks import KeyedLocks
-from tallystick._util.shield import shield
 from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.current import note_own_count

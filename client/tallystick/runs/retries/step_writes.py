@@ -18,10 +18,10 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct, field
 
-from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, split_pointer
 from tallystick._model.log import Appended, Consistency, Operation, OperationKind
+from tallystick._model.serialize import to_json
 from tallystick.errors import Compacted, Invalid
 from tallystick.history.agent_like import AgentLike
 from tallystick.history.diff import same

@@ -13,10 +13,10 @@ from typing import Annotated, Any, Final, Literal, cast
 import msgspec
 from msgspec import Raw
 
+from tallystick._common.private_files import open_private
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.log import Operation, OperationKind
 from tallystick._model.shaped import Shaped, with_stored_shape
-from tallystick._os.private_files import open_private
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.identity import call_parts
 from tallystick.workflows.run_calls import RunCall

@@ -9,10 +9,10 @@ from typing import Any, Final, NoReturn, cast
 import orjson
 from msgspec import Raw
 
-from tallystick._model import convert
+from tallystick._model import messages as convert
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import MAIN, Operation
-from tallystick._rpc.selection import Selection
+from tallystick._model.selection import Selection
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.history.diff import digest
 from tallystick.outbox.apply_operations import apply_operation

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import aclosing
 
 from tallystick import ops
-from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON
+from tallystick._model.serialize import to_json
 from tallystick.errors import AlreadyExists, Conflict, Invalid, Reason
 from tallystick.workflows.decorator import stored_call
 from tallystick.workflows.run_calls import RunCall, chosen_call

@@ -16,7 +16,7 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tallystick._os.system import lock_file, sync_data, sync_folder
+from tallystick._common.system import lock_file, sync_data, sync_folder
 from tallystick_node.access.audit.lines import Head
 from tallystick_node.storage.errors import DataFolderInUseError
 from tallystick_node.storage.files import RealFiles

@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, cast
 import grpc
 from google.protobuf.message import DecodeError
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import Denied, Reason, TallystickError
 from tallystick_node.access import limits
 from tallystick_node.access.active_rules import RECHECK, ActiveRules

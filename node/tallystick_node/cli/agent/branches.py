@@ -9,8 +9,8 @@ from datetime import datetime
 import click
 
 from tallystick import BranchInfo, Consistency
+from tallystick._common.printable import printable
 from tallystick._model import json_records
-from tallystick._util.printable import printable
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, MAIN, Connection, connection_options
 from tallystick_node.cli.output import cell, console, size, table, time_cell, write_json

@@ -11,8 +11,8 @@ from contextlib import aclosing
 import click
 
 from tallystick import Changes, Comparison, LogPoint, Observed, ObservedLog
+from tallystick._common.printable import printable
 from tallystick._model.json import clock
-from tallystick._util.printable import printable
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.output import cell, console, table, write_json
 

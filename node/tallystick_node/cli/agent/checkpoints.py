@@ -9,8 +9,8 @@ import click
 from rich.text import Text
 
 from tallystick import Checkpoint
+from tallystick._common.printable import printable
 from tallystick._model import json_records
-from tallystick._util.printable import printable
 from tallystick_node.cli.agent.states import Filters, filter_options
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json

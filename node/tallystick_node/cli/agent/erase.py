@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from tallystick import Erasure
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode

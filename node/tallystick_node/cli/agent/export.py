@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick.history.export import export, why_not_plain
 from tallystick.history.export_format import Sign
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options

@@ -13,7 +13,7 @@ from rich.text import Text
 
 import tallystick
 from tallystick import MergeResult, Snapshot
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick.history import NOTHING, History, MergeConflict, MergeResolver, StateChange, diff
 from tallystick.history.merge import Side
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options, upcasters_option

@@ -12,9 +12,9 @@ from rich.text import Text
 
 import tallystick
 from tallystick import Compacted, DecidedMutation, MutationEvent, Operation, OperationKind, PinnedEvent, RetentionEvent
+from tallystick._common.printable import one_line
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.output import compact_json, console, write_json
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from tallystick._util.printable import one_line, printable
+from tallystick._common.printable import one_line, printable
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, complete_agent, connection_options
 from tallystick_node.cli.output import pluralize, size, write_json

@@ -8,7 +8,7 @@ import uuid
 import click
 
 from tallystick import JSON, Undecided
-from tallystick._util.printable import one_line
+from tallystick._common.printable import one_line
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_value

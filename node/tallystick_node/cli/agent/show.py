@@ -12,9 +12,9 @@ from rich.highlighter import JSONHighlighter
 from rich.text import Text
 
 from tallystick import Invalid, Snapshot, TallystickError
+from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line, printable
 from tallystick.integrations._conversations import MESSAGES, Conversation, conversation_of
 from tallystick_node.cli.agent.states import Parts, part_options, parts
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options

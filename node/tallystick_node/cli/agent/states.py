@@ -10,8 +10,8 @@ from typing import TypedDict
 import click
 
 from tallystick import JSON, NamedState
+from tallystick._common.printable import one_line
 from tallystick._model import json_records
-from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import compact_json, write_json

@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from tallystick import Step, StepStatus
+from tallystick._common.printable import one_line
 from tallystick._model import json_records
 from tallystick._model.step_names import RunStep, is_bookkeeping, is_error, readable_name, run_step_of
-from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
 from tallystick.runs.step_values import SETTLED, StepError
 from tallystick.secrets.escaping import as_written

@@ -11,7 +11,7 @@ import click
 from rich.highlighter import JSONHighlighter
 from rich.text import Text
 
-from tallystick._util.printable import one_line, printable
+from tallystick._common.printable import one_line, printable
 from tallystick.contexts import BlameLine, Cursor, Present
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records

@@ -10,8 +10,8 @@ from typing import Final
 import click
 from rich.text import Text
 
+from tallystick._common.printable import one_line
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
 from tallystick.contexts import Edit, StoredContext
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.context import json_records

@@ -9,8 +9,8 @@ from typing import Final
 
 import click
 
+from tallystick._common.printable import printable
 from tallystick._model.json_records import fields
-from tallystick._util.printable import printable
 from tallystick.contexts import LateEdit, Verified
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records

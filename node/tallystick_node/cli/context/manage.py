@@ -12,8 +12,8 @@ import orjson
 from rich.text import Text
 
 from tallystick import JSON, ContextInfo
+from tallystick._common.printable import one_line
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line
 from tallystick.contexts import ContextMeasure
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import Connection, connection_options

@@ -7,8 +7,8 @@ from typing import Final
 
 import click
 
+from tallystick._common.printable import one_line
 from tallystick._model.json import to_time
-from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, NAME

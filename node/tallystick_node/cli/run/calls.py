@@ -8,9 +8,9 @@ from typing import Final
 import click
 
 from tallystick import RunCall
+from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line, printable
 from tallystick.workflows.run_calls import chosen_call
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, indented_json, table, time_cell, write_json

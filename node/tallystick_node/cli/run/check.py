@@ -12,8 +12,8 @@ from rich.console import Console
 from rich.progress import Progress
 
 from tallystick import Client, Divergence, RunCheck, Workflow
+from tallystick._common.printable import one_line
 from tallystick._model import json_records
-from tallystick._util.printable import one_line
 from tallystick.workflows.check import CHECK_LIMIT_S
 from tallystick_node.cli.connection import Connection, connection_options, upcasters_option
 from tallystick_node.cli.errors import CliError, ExitCode

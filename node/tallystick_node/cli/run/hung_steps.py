@@ -6,8 +6,8 @@ import asyncio
 
 import click
 
+from tallystick._common.printable import one_line
 from tallystick._model.step_names import readable_name
-from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.run.listing import RUN_ID

@@ -11,9 +11,9 @@ import click
 from rich.text import Text
 
 from tallystick import NotFound, RunInfo, RunStatus, Step
+from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick._util.printable import one_line, printable
 from tallystick.runs.identity import ONCE
 from tallystick.runs.tracebacks import shown_traceback
 from tallystick.secrets.escaping import as_written

@@ -9,8 +9,8 @@ from contextlib import aclosing
 import click
 
 from tallystick import OutputEvent
+from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
-from tallystick._util.printable import one_line, printable
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import compact_json, write_json
 from tallystick_node.cli.run.listing import RUN_ID, check_done

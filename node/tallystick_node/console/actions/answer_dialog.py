@@ -8,8 +8,8 @@ from typing import Any, Final, cast
 from nicegui import background_tasks, ui
 
 from tallystick import JSON, Client, Denied, Divergence, Question, Reason, Refused, Undecided
+from tallystick._common.shield import shield
 from tallystick._model.question_names import YES_AND_NO, is_hold
-from tallystick._util.shield import shield
 from tallystick.workflows.hold_question import HoldQuestion
 from tallystick_node.console import formats, limits
 from tallystick_node.console.actions.answer_form import Kind, draw_form, form_for

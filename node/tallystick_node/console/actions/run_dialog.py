@@ -10,7 +10,7 @@ from contextlib import suppress
 from nicegui import background_tasks
 
 from tallystick import Agent, Refused, RunInfo, RunStatus, Unavailable, Undecided
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.workflows.bulk_retry import without_children
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tallystick._os.private_files import open_private
-from tallystick._os.system import sync_file, sync_folder
+from tallystick._common.private_files import open_private
+from tallystick._common.system import sync_file, sync_folder
 from tallystick_node.contexts.documents.database import DocumentDatabase, RowDamagedError
 from tallystick_node.contexts.documents.digest_ranges import DigestRanges
 from tallystick_node.contexts.documents.lost_database import BESIDE_NAME, mark_created

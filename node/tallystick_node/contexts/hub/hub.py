@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Final, NamedTuple, Protocol
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import NotFound, Reason, TallystickError, Unavailable, Undecided
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 import grpc
 
-from tallystick._rpc.cancellation import raise_if_cancelled
+from tallystick._common.cancellation import raise_if_cancelled
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.peer.v1.peer_pb2 import CompareContextsReply, CompareContextsRequest
 from tallystick_node.contexts.ids import ContextId

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
-from tallystick._rpc.cancellation import cancel_all
+from tallystick._common.cancellation import cancel_all
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.interfaces import Comparison

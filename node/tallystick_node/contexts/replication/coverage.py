@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import COVERED_DOCUMENTS
 

@@ -16,8 +16,8 @@ from typing import Final
 
 import grpc
 
-from tallystick._rpc.cancellation import raise_if_cancelled
-from tallystick._util.long_lived import LongLivedTasks
+from tallystick._common.cancellation import raise_if_cancelled
+from tallystick._common.long_lived import LongLivedTasks
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick.v1 import context_pb2

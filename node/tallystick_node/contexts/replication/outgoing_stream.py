@@ -20,7 +20,7 @@ import grpc
 from google.protobuf.message import DecodeError
 from msgspec import Struct
 
-from tallystick._rpc.cancellation import raise_if_cancelled
+from tallystick._common.cancellation import raise_if_cancelled
 from tallystick.errors import TallystickError
 from tallystick.peer.v1 import peer_pb2
 from tallystick.peer.v1.peer_pb2 import ContextFrame, ContextReply

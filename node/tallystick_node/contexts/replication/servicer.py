@@ -21,7 +21,7 @@ from typing import Final
 import grpc
 from google.protobuf.message import DecodeError
 
-from tallystick._rpc.frames import FrameConnection
+from tallystick._common.frames import FrameConnection
 from tallystick.errors import TallystickError
 from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick_node.contexts.ids import ContextId

@@ -14,7 +14,7 @@ import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
-from tallystick._util.long_lived import LongLivedTasks
+from tallystick._common.long_lived import LongLivedTasks
 from tallystick.errors import AlreadyExists, Conflict, Corrupt, Invalid, NotFound, Reason, Unavailable, Undecided
 from tallystick.peer.v1 import peer_pb2
 from tallystick.peer.v1.maintenance_pb2 import VersionKey

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import Conflict, QuotaExceeded, Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.access.active_rules import RECHECK

@@ -16,8 +16,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Final, Protocol
 
-from tallystick._rpc.cancellation import cancel_all
-from tallystick._shared.keyed_locks import KeyedLocks
+from tallystick._common.cancellation import cancel_all
+from tallystick._common.keyed_locks import KeyedLocks
 from tallystick.errors import Compacted, Conflict, NoLeader, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2

@@ -14,7 +14,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from tallystick._os.private_files import open_private
+from tallystick._common.private_files import open_private
 from tallystick_node.contexts.worker.crash_tracker import CrashCause
 from tallystick_node.contexts.worker.limits import KEPT_BYTES, KEPT_FILES
 from tallystick_node.storage.encryption.data_keys import DataKeys

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct
 
-from tallystick._rpc.call_limits import RUNS_RENEWED
+from tallystick._common.call_limits import RUNS_RENEWED
 from tallystick.errors import Invalid
 from tallystick_node.core import checks, leases
 from tallystick_node.core.leases import LeaseRecord

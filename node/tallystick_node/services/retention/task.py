@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
 from tallystick_node.access.active_rules import without_recheck
 from tallystick_node.core.retention import CompactLog, CompactResult, RetentionPolicy

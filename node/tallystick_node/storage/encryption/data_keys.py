@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from tallystick._encryption.keys import KEY_BYTES, derive
+from tallystick._common.encryption.keys import KEY_BYTES, derive
 from tallystick_node.storage.encryption.errors import (
     KeyringMissingError,
     KeyUnavailableError,

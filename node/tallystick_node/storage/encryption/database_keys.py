@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick._encryption import sqlcipher
+from tallystick._common.encryption import sqlcipher
 from tallystick_node.storage.encryption.data_keys import DataKeys, FileKey
 from tallystick_node.storage.errors import UnsuitableLibraryError
 
@@ -89,5 +89,5 @@ def key_for_salt(salt: bytes, data_keys: DataKeys, path: Path) -> FileKey | None
 
 
 def raw_key(key: FileKey | None) -> bytes | None:
-    """Return a key in the form that `tallystick._encryption.sqlcipher` takes."""
+    """Return a key in the form that `tallystick._common.encryption.sqlcipher` takes."""
     return None if key is None else key.key + key.salt

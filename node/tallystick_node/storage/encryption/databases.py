@@ -13,8 +13,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import IO, Final
 
-from tallystick._encryption import sqlcipher
-from tallystick._os.private_files import open_private
+from tallystick._common.encryption import sqlcipher
+from tallystick._common.private_files import open_private
 from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, SALT_BYTES, DataKey, DataKeys, FileKey, WrappedKey
 from tallystick_node.storage.encryption.database_keys import (

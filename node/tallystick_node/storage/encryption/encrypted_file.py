@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import IO, TYPE_CHECKING, Final
 
-from tallystick._encryption.keys import OVERHEAD_BYTES, Cipher
+from tallystick._common.encryption.keys import OVERHEAD_BYTES, Cipher
 from tallystick_node.storage.encryption.data_keys import DataKey, WrappedKey
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES
 from tallystick_node.storage.errors import StorageError, UnknownFormatError

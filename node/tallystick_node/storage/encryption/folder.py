@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption.sqlcipher import PLAIN_START
+from tallystick._common.encryption.sqlcipher import PLAIN_START
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, SALT_BYTES, DataKeys
 from tallystick_node.storage.encryption.databases import DATABASE_NAMES, KEPT_PATTERNS, encrypted_databases
 from tallystick_node.storage.encryption.encrypted_file import MAGIC

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
-from tallystick._encryption.keys import Cipher, derive, looks_like_password, parse_key
+from tallystick._common.encryption.keys import Cipher, derive, looks_like_password, parse_key
 from tallystick.errors import Invalid
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES

@@ -10,7 +10,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from tallystick._encryption.pem import is_encrypted, read_pem
+from tallystick._common.encryption.pem import is_encrypted, read_pem
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.limits import RECOVERY_KEY_MIN_BITS
 from tallystick_node.storage.encryption.master_keys import read_key_file

@@ -24,7 +24,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick._encryption.keys import NONCE_BYTES, OVERHEAD_BYTES
+from tallystick._common.encryption.keys import NONCE_BYTES, OVERHEAD_BYTES
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, FileKey
 
 HEADER: Final = struct.Struct("<IBBHII")

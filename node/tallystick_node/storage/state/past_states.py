@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import Overloaded
 from tallystick_node.core.access import Checked
 from tallystick_node.core.agent_deletions import DeleteAgents

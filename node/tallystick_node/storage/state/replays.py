@@ -17,7 +17,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import Overloaded
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import load_json

@@ -116,6 +116,6 @@ else:
 
 importlib.import_module("tallystick")
 sys.platform = SYSTEM  # for this module alone: the standard library would load that system's C modules
-importlib.import_module("tallystick._os.system")
+importlib.import_module("tallystick._common.system")
 sys.platform = "linux"
 sys.modules.pop("msvcrt", None)

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from tallystick._common.system import SOCKET_PATH_BYTES
 from tallystick._folder.files import (
     folder_from,
     is_store,
     prepare_folder,
     socket_path,
 )
-from tallystick._os.system import SOCKET_PATH_BYTES
 from tallystick.errors import Invalid, Reason
 from tallystick_node.cli import main
 

@@ -14,7 +14,7 @@ from typing import cast
 import pytest
 
 from tallystick import Agent, Invalid, Mutation, Overloaded, QuotaExceeded, Snapshot, Unavailable, Undecided, ops
-from tallystick._encryption.store_keys import NO_KEYS
+from tallystick._common.encryption.store_keys import NO_KEYS
 from tallystick._model.json import JSON
 from tallystick._model.listings import BranchInfo
 from tallystick._rpc.calls import Calls
@@ -113,7 +113,7 @@ class Log(LogClient):
 
 
 def _mutation(message: state_pb2.Mutation) -> Mutation:
-    from tallystick._model import convert
+    from tallystick._model import messages as convert
 
     return convert.mutation(message)
 

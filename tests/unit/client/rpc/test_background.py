@@ -8,8 +8,8 @@ from collections.abc import Awaitable
 import pytest
 
 from tallystick import Conflict
-from tallystick._rpc import cancellation
-from tallystick._rpc.cancellation import Background
+from tallystick._common import cancellation
+from tallystick._common.cancellation import Background
 
 
 class Lock:

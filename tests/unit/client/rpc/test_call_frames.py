@@ -10,7 +10,8 @@ import ssl
 import grpc
 import pytest
 
-from tallystick._rpc import call_limits, call_stream
+from tallystick._common import call_limits
+from tallystick._rpc import call_stream
 from tallystick._rpc.retry import failure_of
 from tallystick._rpc.tls import TLS, ssl_context
 from tallystick_node.api.call_dispatch import CallDispatch

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from tallystick._rpc import call_limits
+from tallystick._common import call_limits
 from tallystick._rpc.call_stream import PATH
 from tallystick._rpc.retry import failure_of
 from tallystick.errors import NotFound, Overloaded, Reason

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tallystick._model.conversion import argument_json, to_json
 from tallystick._model.json import encode
+from tallystick._model.serialize import argument_json, to_json
 from tallystick.workflows.decorator import stored_call
 from tests.support.typed_values import SAMPLES, types_of
 

@@ -20,7 +20,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, SecretStr, model
 
 import tallystick
 from tallystick import Invalid, PayloadRef, Reason
-from tallystick._model.conversion import to_json
+from tallystick._model.serialize import to_json
 from tallystick._model.shaped import decode_result, encode_result
 from tallystick.runs import own_objects
 from tallystick.runs.json_conversion import Types

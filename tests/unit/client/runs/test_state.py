@@ -13,7 +13,7 @@ from pydantic import BaseModel, Field
 from typing_extensions import TypedDict
 
 from tallystick import Invalid
-from tallystick._model.conversion import to_json
+from tallystick._model.serialize import to_json
 from tallystick.history.diff import canonical
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.json_conversion import Types

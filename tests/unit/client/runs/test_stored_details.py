@@ -21,8 +21,8 @@ from pydantic import BaseModel, ConfigDict, Field, HttpUrl, ValidationError, cre
 from pydantic_core import PydanticCustomError
 
 from tallystick import Invalid
-from tallystick._model.conversion import to_json
 from tallystick._model.json import decode, encode
+from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
 from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.stored_errors import rebuilt_error, stored_error

@@ -18,9 +18,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 from tallystick import Invalid, Reason
-from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import MAX_DEPTH
+from tallystick._model.serialize import to_json
 from tallystick.runs.json_conversion import Types
 from tests.support.typed_values import types_of
 
@@ -117,7 +117,7 @@ def test_a_value_that_contains_itself_is_refused() -> None:
 def test_digests_are_equal_in_every_process() -> None:
     program = (
         "from tallystick._model.digests import digest_of\n"
-        "from tallystick._model.conversion import to_json;"
+        "from tallystick._model.serialize import to_json;"
         "print(digest_of(to_json({'b': {'x', 'y', 'z', 'w'}, 'a': 1})))"
     )
     seen = {

@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tallystick._rpc.frames import FrameConnection, open_frames
+from tallystick._common.frames import FrameConnection, open_frames
 from tallystick.peer.v1 import peer_pb2
 from tallystick.testing.wait import eventually
 from tallystick.worker.v1 import worker_pb2

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from tallystick._encryption import sqlcipher
+from tallystick._common.encryption import sqlcipher
 from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import (

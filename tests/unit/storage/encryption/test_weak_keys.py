@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from tallystick._encryption.keys import looks_like_password
-from tallystick._encryption.store_keys import store_keys_of
+from tallystick._common.encryption.keys import looks_like_password
+from tallystick._common.encryption.store_keys import store_keys_of
 from tallystick_node.storage.encryption.master_keys import open_master_key
 
 SENTENCE = b"please change this key later on!"

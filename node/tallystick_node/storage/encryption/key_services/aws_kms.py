@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from tallystick._encryption.key_services import AwsService, ServiceRefusedError
-from tallystick._encryption.keys import KEY_BYTES
+from tallystick._common.encryption.key_services import AwsService, ServiceRefusedError
+from tallystick._common.encryption.keys import KEY_BYTES
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, split_location
 from tallystick_node.storage.encryption.limits import KEY_REQUEST_S
 

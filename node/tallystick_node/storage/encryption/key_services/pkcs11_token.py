@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote, unquote_to_bytes, urlsplit
 
-from tallystick._encryption.key_services import ServiceDownError, ServiceRefusedError, import_extra
-from tallystick._encryption.keys import KEY_BYTES, NONCE_BYTES
-from tallystick._os.private_files import make_private_folder, open_private
+from tallystick._common.encryption.key_services import ServiceDownError, ServiceRefusedError, import_extra
+from tallystick._common.encryption.keys import KEY_BYTES, NONCE_BYTES
+from tallystick._common.private_files import make_private_folder, open_private
 from tallystick_node.config.text_files import decode_text
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, read_options

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 from urllib.parse import unquote
 
-from tallystick._encryption.key_services import ServiceDownError, ServiceRefusedError
+from tallystick._common.encryption.key_services import ServiceDownError, ServiceRefusedError
 from tallystick_node.storage.encryption import limits
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
 

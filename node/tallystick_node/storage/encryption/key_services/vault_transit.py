@@ -9,7 +9,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption.key_services import VAULT_PATH, ServiceError, ServiceRefusedError, VaultAnswer, VaultService
+from tallystick._common.encryption.key_services import (
+    VAULT_PATH,
+    ServiceError,
+    ServiceRefusedError,
+    VaultAnswer,
+    VaultService,
+)
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, split_location
 from tallystick_node.storage.encryption.limits import KEY_REQUEST_S, TOKEN_CHECK_S
 

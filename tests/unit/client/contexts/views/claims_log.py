@@ -6,9 +6,9 @@ import copy
 from collections.abc import Coroutine, Generator
 from dataclasses import dataclass, field
 
+from tallystick._common.cancellation import Background
 from tallystick._model.json import JSON
 from tallystick._model.log import Appended, Consistency, Operation, OperationKind, Revision, Snapshot
-from tallystick._rpc.cancellation import Background
 from tallystick.contexts.views.claims import Claims
 from tallystick.errors import Conflict, Unavailable, Undecided
 

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Final
 
-from tallystick._util.shield import shield
+from tallystick._common.shield import shield
 from tallystick.errors import TallystickError
 
 MOST: Final = 256

@@ -19,9 +19,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
-from tallystick._os.private_files import make_private
-from tallystick._os.system import IS_WINDOWS, SQLITE_FULL_SYNC, sync_file, sync_folder
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
+from tallystick._common.private_files import make_private
+from tallystick._common.system import IS_WINDOWS, SQLITE_FULL_SYNC, sync_file, sync_folder
 
 PLAIN_START: Final = b"SQLite format 3\0"
 """The first bytes of a plain database. An encrypted one has its salt there."""

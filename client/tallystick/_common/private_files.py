@@ -8,7 +8,7 @@ from io import BufferedWriter
 from pathlib import Path
 from typing import Literal
 
-from tallystick._os.system import is_own, sync_folder
+from tallystick._common.system import is_own, sync_folder
 
 _OTHERS = 0o077
 

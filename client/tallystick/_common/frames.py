@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable
 from typing import Final, cast
 
-from tallystick._os.system import TCP_KEEPIDLE, tcp_info
+from tallystick._common.system import TCP_KEEPIDLE, tcp_info
 
 _LENGTH: Final = struct.Struct("<I")
 _GATHERED_BYTES: Final = 256 * 1024

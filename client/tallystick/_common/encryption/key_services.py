@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
-from tallystick._util.extras import install_advice
+from tallystick._common.extras import install_advice
 from tallystick.errors import Invalid
 
 VAULT_PATH: Final = re.compile(r"(?!.*(?:^|/)\.\.?(?:/|$))[\w+=.@:-]+(?:/[\w+=.@:-]+)*", re.ASCII)

@@ -23,7 +23,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from tallystick._os.system import CAN_FORK
+from tallystick._common.system import CAN_FORK
 
 _READ_AT_START: Final = ("LD_", "DYLD_", "MALLOC_", "PYTHON", "LANG", "LC_", "TZ", "GRPC_VERBOSITY", "GRPC_TRACE")
 """Prefixes of environment variables that take effect only when a program starts.

@@ -64,7 +64,7 @@ class StoreKeys:
 
     def is_in(self, text: str) -> bool:
         """Return whether a text is one of the keys."""
-        from tallystick._encryption.keys import parse_key
+        from tallystick._common.encryption.keys import parse_key
 
         try:
             return parse_key(text) in self.opening
@@ -160,7 +160,7 @@ def store_keys_of(key: str | bytes | None = None, old: str | bytes | None = None
 
 
 def _parse(name: str, given: object, field: str) -> bytes:
-    from tallystick._encryption.keys import (
+    from tallystick._common.encryption.keys import (
         looks_like_password,  # loads cryptography, which few programs need
         parse_key,  # loads cryptography, which few programs need
     )

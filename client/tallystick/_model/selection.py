@@ -12,8 +12,8 @@ from typing import Final
 
 import orjson
 
+from tallystick._common import call_limits as limits
 from tallystick._model.json import split_pointer
-from tallystick._rpc import call_limits as limits
 from tallystick.errors import Invalid, Reason
 from tallystick.v1 import reads_pb2
 

@@ -17,10 +17,10 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from tallystick._encryption import sqlcipher
-from tallystick._encryption.store_keys import StoreKeys
-from tallystick._os.private_files import make_private
-from tallystick._os.system import IS_WINDOWS, OPEN_OR_CREATE, lock_file
+from tallystick._common.encryption import sqlcipher
+from tallystick._common.encryption.store_keys import StoreKeys
+from tallystick._common.private_files import make_private
+from tallystick._common.system import IS_WINDOWS, OPEN_OR_CREATE, lock_file
 from tallystick.errors import Conflict, Corrupt, Invalid, Overloaded, Reason, TallystickError, Unavailable
 
 MAGIC: Final = b"TSK1"
@@ -188,12 +188,12 @@ def _new_salt(key: bytes) -> bytes:
 
 
 def _salt(key: bytes, start: bytes) -> bytes:
-    from tallystick._encryption.keys import derive  # loads cryptography, which few programs need
+    from tallystick._common.encryption.keys import derive  # loads cryptography, which few programs need
 
     return (start + derive(key, "store check", start))[:_SALT_BYTES]
 
 
 def _file_key(key: bytes, salt: bytes) -> bytes:
-    from tallystick._encryption.keys import derive
+    from tallystick._common.encryption.keys import derive
 
     return derive(key, "store file", salt) + salt

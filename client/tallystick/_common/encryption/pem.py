@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tallystick._os.system import IS_LINUX, memory_file
+from tallystick._common.system import IS_LINUX, memory_file
 
 type Source = str | Path | bytes
 """The path of a file, or its content."""
