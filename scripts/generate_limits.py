@@ -45,7 +45,7 @@ _ACCESS: Final = "tallystick_node.access.limits"
 _AUDIT: Final = "tallystick_node.access.audit.limits"
 _ENCRYPTION: Final = "tallystick_node.storage.encryption.limits"
 _BACKUPS: Final = "tallystick_node.backups.limits"
-_FOLDER: Final = "tallystick._folder.limits"
+_FOLDER: Final = "tallystick._connection.folder.limits"
 _HTTP: Final = "tallystick.http.limits"
 _CONSOLE: Final = "tallystick_node.console.limits"
 
@@ -108,9 +108,9 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
     },
     "The Python client": {
         _CALLS: "MAX_REQUEST_BYTES",
-        "tallystick._rpc.endpoint": "MAX_RESPONSE_BYTES MAX_ENDPOINTS",
+        "tallystick._connection.endpoint": "MAX_RESPONSE_BYTES MAX_ENDPOINTS",
         "tallystick.agents.append_stream": "MAX_WINDOW MAX_WINDOW_BYTES",
-        "tallystick._rpc.retry": "FIRST_ATTEMPT_S ATTEMPT_S INITIAL_S MAX_S",
+        "tallystick._connection.retry": "FIRST_ATTEMPT_S ATTEMPT_S INITIAL_S MAX_S",
     },
     "Stores in folders": {_FOLDER: "START_S END_S SILENT_S LOG_BYTES"},
     "The HTTP API": {_HTTP: "BODY_BYTES PAGE_ITEMS PAGE_BYTES WAIT_S OPEN_STREAMS KEEPALIVE_S FORWARDED_TOKENS"},

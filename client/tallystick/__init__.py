@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from tallystick._client import Client as Client
     from tallystick._cluster.members import Members as Members
     from tallystick._connect import connect as connect
+    from tallystick._connection.tls import TLS as TLS
     from tallystick._current_run import CurrentRun as CurrentRun
     from tallystick._current_run import current_run as current_run
     from tallystick._model.causality import CausalRelation as CausalRelation
@@ -127,7 +128,6 @@ if TYPE_CHECKING:
     from tallystick._model.status import NodeStatus as NodeStatus
     from tallystick._model.status import RetentionStatus as RetentionStatus
     from tallystick._model.status import Role as Role
-    from tallystick._rpc.tls import TLS as TLS
     from tallystick.access import Access as Access
     from tallystick.access import AccessRules as AccessRules
     from tallystick.access import Caller as Caller
@@ -238,7 +238,7 @@ _EXPORTS: Final = (
     ("tallystick._model.schemas", "Schema"),
     ("tallystick._model.secret", "Secret"),
     ("tallystick._model.status", "ContextsStatus EndpointStatus Member MemberInfo NodeStatus RetentionStatus Role"),
-    ("tallystick._rpc.tls", "TLS"),
+    ("tallystick._connection.tls", "TLS"),
     ("tallystick.access", "Access AccessRules Caller"),
     ("tallystick.agents.agent", "Agent"),
     ("tallystick.agents.append_stream", "AppendStream PendingAppend"),

@@ -16,6 +16,12 @@ from tallystick._common.encryption.store_keys import StoreKeys, store_keys_of
 from tallystick._common.extras import install_advice
 from tallystick._common.keyed_locks import KeyedLocks
 from tallystick._common.shield import shield
+from tallystick._connection.endpoint import Endpoint, Endpoints
+from tallystick._connection.environment import Environment, SystemEnvironment
+from tallystick._connection.session import Session
+from tallystick._connection.tls import TLS, Certificates
+from tallystick._connection.token import Token, TokenLike
+from tallystick._connection.watch import watch
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.events import Event, ForkedEvent
 from tallystick._model.json import JSONLike, check_text, key_text
@@ -24,12 +30,6 @@ from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedS
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
-from tallystick._rpc.endpoint import Endpoint, Endpoints
-from tallystick._rpc.environment import Environment, SystemEnvironment
-from tallystick._rpc.session import Session
-from tallystick._rpc.tls import TLS, Certificates
-from tallystick._rpc.token import Token, TokenLike
-from tallystick._rpc.watch import watch
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.paged_read import PagedRead
 from tallystick._shared.rate_spacing import RateSpacing
@@ -70,8 +70,8 @@ from tallystick.workflows.values import RunCheck, RunInfo, ScheduleInfo, WorkerI
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker, run_here
 
 if TYPE_CHECKING:
-    from tallystick._folder.early_start import EarlyStart
-    from tallystick._folder.holders import HolderLocks
+    from tallystick._connection.folder.early_start import EarlyStart
+    from tallystick._connection.folder.holders import HolderLocks
     from tallystick._model.cursor import Cursor
     from tallystick.contexts.context import Context
     from tallystick.contexts.run_edits import RunEdits
@@ -991,14 +991,14 @@ class Client:
 def _traced_calls() -> type[ClientCalls]:
     """Return the class of calls with spans. Raises `Invalid` if OpenTelemetry is not installed."""
     try:
-        from tallystick._rpc.tracing import TracedCalls
+        from tallystick._connection.tracing import TracedCalls
     except ImportError as error:
         raise Invalid(f"tracing needs OpenTelemetry: {install_advice('otel')}") from error
     return type("TracedClientCalls", (TracedCalls, ClientCalls), {})
 
 
 def _holder_locks(folder: Path) -> HolderLocks:
-    from tallystick._folder.holders import HolderLocks
+    from tallystick._connection.folder.holders import HolderLocks
 
     return HolderLocks(folder)
 
@@ -1055,7 +1055,7 @@ def _endpoints_of(
 
     def make(address: str) -> Endpoint:
         if folder is not None and address == str(folder):
-            from tallystick._folder.endpoint import FolderEndpoint
+            from tallystick._connection.folder.endpoint import FolderEndpoint
 
             return FolderEndpoint(folder, runtime, keys, early)
         return Endpoint(address, certificates, runtime, token)

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
 from tallystick._common.encryption.store_keys import check_folder_may_be_plain, has_store_keys
-from tallystick._folder.files import folder_from
+from tallystick._connection.folder.files import folder_from
 from tallystick._model.consistency import Consistency
 
 if TYPE_CHECKING:
     from tallystick._client import Client
-    from tallystick._folder.early_start import EarlyStart
-    from tallystick._rpc.tls import TLS
+    from tallystick._connection.folder.early_start import EarlyStart
+    from tallystick._connection.tls import TLS
     from tallystick.schemas.known_schemas import SchemaKnowledge
     from tallystick.secrets.sources import SecretSource
     from tallystick.secrets.subject_keys import SubjectKeys
@@ -132,14 +132,14 @@ def _start_early(folder: Path) -> EarlyStart | None:
     """Start the node of a folder if the client has yet to be loaded, which takes about as long."""
     if "tallystick._client" in sys.modules:
         return None
-    from tallystick._folder.early_start import start_early
+    from tallystick._connection.folder.early_start import start_early
 
     return start_early(folder)
 
 
 def _addresses_of(endpoints: str | Path | Sequence[str] | None) -> list[str]:
     """Return each endpoint as `host:port`. Raises `Invalid` if one is not an address."""
-    from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, parse_address
+    from tallystick._connection.endpoint import DEFAULT_ENDPOINTS, parse_address
 
     given = DEFAULT_ENDPOINTS if endpoints is None else endpoints
     texts = str(given).split(",") if isinstance(given, str | Path) else given

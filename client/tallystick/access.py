@@ -8,9 +8,9 @@ from typing import Any
 
 import orjson
 
+from tallystick._connection.calls import Calls
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.log import Consistency, Revision, revision, revision_message
-from tallystick._rpc.calls import Calls
 from tallystick.v1 import access_pb2
 
 

@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint, parse_address
 from tallystick._model import messages as convert
 from tallystick._model.log import Revision
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint, parse_address
 from tallystick.errors import Invalid, Reason
 from tallystick.v1 import common_pb2
 from tallystick.v1.erasure_pb2 import EraseAgentResponse, GetErasureRequest, GetErasureResponse

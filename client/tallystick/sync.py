@@ -64,7 +64,7 @@ if TYPE_CHECKING:
         SyncTurn,
         SyncWorker,
     )
-    from tallystick._rpc.tls import TLS
+    from tallystick._connection.tls import TLS
     from tallystick.schemas.known_schemas import SchemaKnowledge
     from tallystick.secrets.sources import SecretSource
     from tallystick.secrets.subject_keys import SubjectKeys

@@ -8,7 +8,7 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.asyncio.server import ServerConnection, serve
 
-from tallystick._rpc.tls import TLS, ssl_context
+from tallystick._connection.tls import TLS, ssl_context
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.web.server import _actor, _ssl
 from tests.unit.client.rpc.test_tls import self_signed

@@ -20,7 +20,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
-from tallystick._rpc.forks import check_real_threads, forked_error
+from tallystick._connection.forks import check_real_threads, forked_error
 from tallystick._util.caller_thread import CALLER_ERROR, CallerThread, result_of, run_with_callbacks, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided

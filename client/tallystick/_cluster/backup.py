@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 import grpc
 
 from tallystick._common.cancellation import cancellations, raise_if_cancelled
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.retry import failure_of
 from tallystick.errors import Unavailable
 from tallystick.v1 import backup_pb2
 

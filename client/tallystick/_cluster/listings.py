@@ -6,12 +6,12 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
+from tallystick._connection.calls import Calls
 from tallystick._model import messages as convert
 from tallystick._model.json import check_text
 from tallystick._model.listings import AgentInfo, LeaseInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._model.names import PAUSES, QUESTIONS
-from tallystick._rpc.calls import Calls
 from tallystick._shared.paged_read import PagedRead
 from tallystick.v1 import lease_pb2, state_pb2
 

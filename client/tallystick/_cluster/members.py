@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from tallystick._connection.calls import Calls, Method
+from tallystick._connection.repeating import AS_IT_IS, if_undecided
 from tallystick._model.json import check_text
 from tallystick._model.status import MemberInfo, member_infos
-from tallystick._rpc.calls import Calls, Method
-from tallystick._rpc.repeating import AS_IT_IS, if_undecided
 from tallystick.errors import Denied, Refused, TallystickError, Unavailable, Undecided
 from tallystick.v1 import cluster_pb2
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import parse_address
 from tallystick._model.log import Consistency
 from tallystick._model.status import EndpointStatus, NodeStatus, node_status
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import parse_address
 from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.v1 import cluster_pb2
 

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from tallystick._common.encryption.store_keys import StoreKeys
 from tallystick._common.keyed_locks import KeyedLocks
+from tallystick._connection.calls import Calls
+from tallystick._connection.session import Session
 from tallystick._model.events import (
     BranchDeletedEvent,
     CheckpointEvent,
@@ -17,8 +19,6 @@ from tallystick._model.events import (
 )
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.session import Session
 from tallystick._shared.rate_spacing import RateSpacing
 from tallystick._shared.shared_timer import SharedTimer
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers

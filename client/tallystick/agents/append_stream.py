@@ -21,12 +21,12 @@ from msgspec import Struct
 
 from tallystick._common.cancellation import cancellations, raise_if_cancelled
 from tallystick._common.shield import shield
+from tallystick._connection.calls import AttemptError, check_may_write
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.for_run import for_run
+from tallystick._connection.retry import ATTEMPT_S, Failure, Retry, failure_of
 from tallystick._model import messages as convert
 from tallystick._model.log import MAIN, Appended, Mutation, Operation
-from tallystick._rpc.calls import AttemptError, check_may_write
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.for_run import for_run
-from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import (
     Corrupt,

@@ -8,12 +8,12 @@ from contextlib import suppress
 from copy import replace
 from typing import Final
 
+from tallystick._connection.repeating import if_undecided
 from tallystick._model import messages as convert
 from tallystick._model.log import (
     Consistency,
     Revision,
 )
-from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import request_at
 from tallystick.agents.writes import Writer

@@ -9,6 +9,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Sequence
 
+from tallystick._connection.calls import Answer, Method
+from tallystick._connection.for_run import for_run
+from tallystick._connection.repeating import if_undecided
 from tallystick._model import messages as convert
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
 from tallystick._model.log import (
@@ -17,9 +20,6 @@ from tallystick._model.log import (
 )
 from tallystick._model.names import QUESTIONS
 from tallystick._model.serialize import encode_object
-from tallystick._rpc.calls import Answer, Method
-from tallystick._rpc.for_run import for_run
-from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Refused
 from tallystick.leases.write_epoch import WriteEpoch

@@ -7,13 +7,13 @@ import math
 from collections.abc import AsyncGenerator
 from copy import replace
 
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.retry import ATTEMPT_S, Retry
+from tallystick._connection.watch import NodeStream
 from tallystick._model import causality as convert
 from tallystick._model.causality import ChangeKind, Changes, Comparison, LogPoint, Observed
 from tallystick._model.log import Consistency
 from tallystick._model.names import QUESTIONS
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.retry import ATTEMPT_S, Retry
-from tallystick._rpc.watch import NodeStream
 from tallystick.causality.read_tracker import CONTEXTS_CARRIED, LOGS_CARRIED
 from tallystick.errors import Denied, Invalid, Reason
 from tallystick.v1 import causality_pb2

@@ -12,10 +12,10 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from tallystick._common.cancellation import cancel_and_wait
+from tallystick._connection.calls import check_may_write
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import check_may_write
 from tallystick._shared.calls import ClientCalls
 from tallystick.agents.agent import Agent
 from tallystick.contexts.changes import Change

@@ -12,10 +12,10 @@ import enum
 from typing import Final, NamedTuple
 
 from tallystick._common.call_limits import CUT_OFF_S
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import ATTEMPT_S
-from tallystick._rpc.watch import ask_for_contact, find_node_with_leader
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import ATTEMPT_S
+from tallystick._connection.watch import ask_for_contact, find_node_with_leader
 from tallystick._util.routines import routine
 
 CHECK_EVERY_S: Final = 4.0

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final
 import grpc
 
 from tallystick._common.cancellation import cancel_all, cancel_and_wait, cancellations, raise_if_cancelled
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import ATTEMPT_S, Failure, failure_of, wait_s
 from tallystick._model.json import JSON, JSONLike, decode, encode
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import ATTEMPT_S, Failure, failure_of, wait_s
 from tallystick.contexts.leader_contact import LeaderContacts
 from tallystick.contexts.limits import PRESENCE_BYTES
 from tallystick.errors import Corrupt, Invalid, Reason, Refused, TallystickError, Unavailable

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from tallystick._rpc.calls import AttemptError
-from tallystick._rpc.retry import Failure
+from tallystick._connection.calls import AttemptError
+from tallystick._connection.retry import Failure
 from tallystick.contexts import deletions
 from tallystick.contexts.changes import Author
 from tallystick.contexts.full_resync import FullResync

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping
 from typing import Final, cast
 
+from tallystick._connection.repeating import if_undecided
 from tallystick._model import messages as convert
 from tallystick._model.json import JSONLike, check_text, encode
 from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records

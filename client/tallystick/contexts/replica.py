@@ -22,9 +22,9 @@ from typing import Final, NamedTuple, NoReturn
 import pycrdt
 from msgspec import Struct, field
 
+from tallystick._connection.calls import check_may_write
+from tallystick._connection.for_run import record_unchecked
 from tallystick._model.json import JSON
-from tallystick._rpc.calls import check_may_write
-from tallystick._rpc.for_run import record_unchecked
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.contexts.change_events import ChangeCollector
 from tallystick.contexts.changes import Change, differences

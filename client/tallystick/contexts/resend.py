@@ -18,8 +18,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint
 from tallystick._warnings import WarningCode, warn
 from tallystick.contexts import deletions
 from tallystick.contexts.lib0 import Reader, covers, read_state_vector

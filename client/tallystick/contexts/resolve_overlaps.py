@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from typing import Final, cast
 
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import FIRST_ATTEMPT_S
 from tallystick._model.json import JSONLike, split_pointer
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import FIRST_ATTEMPT_S
 from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.node_records import Edit, Overlap

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from tallystick._connection.calls import AttemptError
+from tallystick._connection.retry import Failure
 from tallystick._model.cursor import Cursor
-from tallystick._rpc.calls import AttemptError
-from tallystick._rpc.retry import Failure
 from tallystick.contexts.epoch_move import EpochMove
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.limits import UPDATE_BYTES

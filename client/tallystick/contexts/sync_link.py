@@ -26,12 +26,12 @@ from msgspec import Struct
 
 from tallystick._common.cancellation import cancel_all
 from tallystick._common.long_lived import LongLivedTasks
+from tallystick._connection.calls import AttemptError
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import Failure, wait_s
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import AttemptError
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import Failure, wait_s
 from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn
 from tallystick.contexts.full_resync import FullResync

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, Self
 import grpc
 
 from tallystick._common.cancellation import cancellations, raise_if_cancelled
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import ATTEMPT_S, Failure, failure_of
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import ATTEMPT_S, Failure, failure_of
 from tallystick.errors import Unavailable
 from tallystick.v1 import context_pb2
 

@@ -16,7 +16,7 @@ from typing import Final
 import pycrdt
 from msgspec import Struct
 
-from tallystick._rpc.calls import Calls
+from tallystick._connection.calls import Calls
 from tallystick.contexts.lib0 import covers, read_state_vector
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.contexts.store import StoredReplica

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from tallystick._rpc.retry import has_timed_out
+from tallystick._connection.retry import has_timed_out
 from tallystick.errors import Unavailable
 from tallystick.http import limits
 

@@ -12,13 +12,13 @@ from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 
+from tallystick._connection.calls import Calls
+from tallystick._connection.watch import Cursor, current_revision, watch_with_progress
 from tallystick._model import json_records
 from tallystick._model import messages as convert
 from tallystick._model.events import Event
 from tallystick._model.json import check_text
 from tallystick._model.log import Revision
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.watch import Cursor, current_revision, watch_with_progress
 from tallystick.errors import Compacted, TallystickError
 from tallystick.http import limits
 from tallystick.http.answers import encoded

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
-from tallystick._rpc.retry import wait_s
+from tallystick._connection.retry import wait_s
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
 
 ATTEMPTS: Final = 100

@@ -19,13 +19,13 @@ from contextlib import AbstractContextManager, aclosing, asynccontextmanager, su
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
+from tallystick._connection.calls import Calls
+from tallystick._connection.repeating import if_undecided
+from tallystick._connection.watch import watch
 from tallystick._model import messages as convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.repeating import if_undecided
-from tallystick._rpc.watch import watch
 from tallystick._util.late_task import LateTask
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.renewals import RETRY_PAUSE_S, Renewals
@@ -34,7 +34,7 @@ from tallystick.leases.write_epoch import Upkeep, WriteEpoch
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 
 if TYPE_CHECKING:
-    from tallystick._folder.holders import HolderLocks
+    from tallystick._connection.folder.holders import HolderLocks
 
 
 DEFAULT_TTL_S: Final = 10.0

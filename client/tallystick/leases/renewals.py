@@ -19,7 +19,7 @@ from tallystick.leases.watchdog import Watchdog
 from tallystick.v1 import lease_pb2
 
 if TYPE_CHECKING:
-    from tallystick._rpc.calls import Calls
+    from tallystick._connection.calls import Calls
 
 RETRY_PAUSE_S: Final = 0.05
 """Pause between a failed renewal and the next."""

@@ -27,9 +27,9 @@ from typing import Any, Final, NamedTuple, Protocol
 import grpc
 
 from tallystick._common.call_limits import REQUEST_LEASES
+from tallystick._connection.calls import Calls
+from tallystick._connection.environment import SystemEnvironment
 from tallystick._model.step_names import readable_name
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.environment import SystemEnvironment
 from tallystick._warnings import WarningCode, warn
 from tallystick.v1 import lease_pb2, lease_pb2_grpc
 

@@ -14,7 +14,7 @@ from itertools import batched
 from typing import Final
 
 from tallystick._common.call_limits import RUNS_RENEWED
-from tallystick._rpc.calls import Answer
+from tallystick._connection.calls import Answer
 from tallystick._util.routines import routine
 from tallystick.errors import Refused, StaleOwner, TallystickError
 from tallystick.leases.lease import RELEASE_TIMEOUT_S, ClientLeases

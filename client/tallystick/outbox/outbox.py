@@ -19,12 +19,12 @@ from types import TracebackType
 from typing import Final, Self
 
 from tallystick._common.cancellation import run_uncancelled
+from tallystick._connection.calls import check_may_write
+from tallystick._connection.for_run import record_unchecked
+from tallystick._connection.repeating import if_undecided
+from tallystick._connection.retry import wait_s
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
-from tallystick._rpc.calls import check_may_write
-from tallystick._rpc.for_run import record_unchecked
-from tallystick._rpc.repeating import if_undecided
-from tallystick._rpc.retry import wait_s
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.history.merge import MergeResolver
 from tallystick.outbox.entries import Entry, ReconcileReport, Written, last_attempt, report_bytes, report_from

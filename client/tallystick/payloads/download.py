@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from tallystick._common.system import OPEN_OR_CREATE, sync_file, sync_folder
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import ATTEMPT_S, Failure
+from tallystick._connection.watch import StreamErrors
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import ATTEMPT_S, Failure
-from tallystick._rpc.watch import StreamErrors
 from tallystick.errors import Corrupt, Unavailable
 from tallystick.payloads.manifest import Chunk
 from tallystick.v1 import payload_pb2

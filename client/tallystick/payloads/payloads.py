@@ -12,9 +12,9 @@ from os import PathLike
 from pathlib import Path
 from typing import Final
 
+from tallystick._connection.calls import Calls
 from tallystick._model.json import JSON, PayloadRef
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import Calls
 from tallystick.errors import Conflict, Reason
 from tallystick.payloads import download
 from tallystick.payloads.download import PartialFile

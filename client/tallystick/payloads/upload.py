@@ -16,9 +16,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from tallystick._connection.calls import Calls
+from tallystick._connection.for_run import for_run
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.for_run import for_run
 from tallystick.errors import QuotaExceeded, Reason
 from tallystick.payloads.chunking import BLOCK_BYTES, Chunker
 from tallystick.payloads.manifest import PAYLOAD_BYTES, PAYLOAD_CHUNKS, Chunk, chunk_of, pack

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallystick._rpc.calls import REFUSE_WRITE
+from tallystick._connection.calls import REFUSE_WRITE
 
 
 def is_dry_run() -> bool:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
 
-from tallystick._rpc.environment import Environment
+from tallystick._connection.environment import Environment
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import ManagedLease

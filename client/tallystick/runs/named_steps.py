@@ -10,9 +10,9 @@ import asyncio
 from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
+from tallystick._connection.calls import REFUSE_WRITE
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
-from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import NotFound
 from tallystick.runs.call import Call
 from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, RUN, call_name

@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
 from tallystick._cluster.listings import agent_pages, ended_questions
+from tallystick._connection.repeating import if_undecided
+from tallystick._connection.watch import current_revision, watch
 from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
@@ -30,8 +32,6 @@ from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._model.question_names import YES_AND_NO, is_generated, is_hold
 from tallystick._model.serialize import encode_object
 from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
-from tallystick._rpc.repeating import if_undecided
-from tallystick._rpc.watch import current_revision, watch
 from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason

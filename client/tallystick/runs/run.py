@@ -10,12 +10,12 @@ from functools import partial
 from typing import Final, cast
 from weakref import WeakSet
 
+from tallystick._connection.forks import forked_error
 from tallystick._frameworks import graph_task
 from tallystick._inspection.closures import has_other_closure
 from tallystick._inspection.tasks import Survey
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._rpc.forks import forked_error
 from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode

@@ -10,8 +10,8 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Literal, Self, TypeAlias
 
+from tallystick._connection.repeating import if_undecided
 from tallystick._model.json import JSONLike, check_text, encode
-from tallystick._rpc.repeating import if_undecided
 from tallystick.errors import Conflict, Reason
 from tallystick.runs.steps import StepRequests
 from tallystick.v1 import step_pb2

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from tallystick._connection.calls import WRITE_CHECKS
 from tallystick._model.names import QUESTIONS
-from tallystick._rpc.calls import WRITE_CHECKS
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import CURRENT, IN_ADAPTER, IN_NAMED_STEP

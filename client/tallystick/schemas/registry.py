@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping
 from typing import Final, Literal
 
+from tallystick._connection.repeating import if_undecided
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency, DecidedMutation, Revision
 from tallystick._model.schemas import (
@@ -17,7 +18,6 @@ from tallystick._model.schemas import (
     schema_of,
     subject_message,
 )
-from tallystick._rpc.repeating import if_undecided
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Denied, Invalid, NotFound, Unavailable, Undecided
 from tallystick.history.diff import same

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from tallystick._connection.for_run import WRITER
 from tallystick._model.json import JSONLike
 from tallystick._model.secret import Secret
-from tallystick._rpc.for_run import WRITER
 from tallystick.errors import Invalid
 from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction
@@ -16,7 +16,7 @@ from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.subject_keys import SubjectKeys
 
 if TYPE_CHECKING:
-    from tallystick._rpc.calls import Calls
+    from tallystick._connection.calls import Calls
     from tallystick.secrets.guard import Guard
 
 

@@ -36,7 +36,7 @@ from tallystick._common.encryption.key_services import (
 )
 from tallystick._common.private_files import make_private_folder, open_private
 from tallystick._common.system import sync_file, sync_folder
-from tallystick._rpc.token import TokenLike
+from tallystick._connection.token import TokenLike
 from tallystick.errors import Denied, Invalid, NotFound, Reason, TallystickError, Unavailable
 from tallystick.secrets.limits import SUBJECT_CACHE_S, SUBJECT_CHARS, SUBJECT_KEYS
 

@@ -39,7 +39,7 @@ from typing import TYPE_CHECKING, Final, Self
 import grpc
 
 from tallystick import Client, Consistency
-from tallystick._rpc.environment import SystemEnvironment
+from tallystick._connection.environment import SystemEnvironment
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.cluster_status import wait_caught_up
 from tallystick.testing.fail_next import FailNext

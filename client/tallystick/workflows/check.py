@@ -15,9 +15,9 @@ from typing import Any, Final, NoReturn, cast
 
 from msgspec import Struct
 
+from tallystick._connection.calls import REFUSE_WRITE
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import decode
-from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.errors import Denied, Invalid, NotFound, Reason
 from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.runs.call import Call

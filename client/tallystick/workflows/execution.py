@@ -20,10 +20,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 from weakref import proxy
 
+from tallystick._connection.for_run import WRITER, Writer
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._model.run_errors import without_call
-from tallystick._rpc.for_run import WRITER, Writer
 from tallystick._shared.calls import ClientCalls
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn

@@ -12,11 +12,11 @@ from os import PathLike
 from typing import Any, Final, Literal, cast
 
 from tallystick._common.call_limits import UNSERVED_S
+from tallystick._connection.for_run import for_run
 from tallystick._model.json import JSON, Key, check_text, key_text
 from tallystick._model.question_names import is_hold
 from tallystick._model.serialize import check_no_masked_secret, sent_json
 from tallystick._model.shaped import with_shape, without_shape
-from tallystick._rpc.for_run import for_run
 from tallystick._util.must_await import must_await
 from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Compacted, Conflict, Denied, Invalid, Reason, Refused, TallystickError

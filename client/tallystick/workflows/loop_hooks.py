@@ -17,8 +17,8 @@ from functools import partial
 from typing import Any, Final, cast
 from weakref import WeakSet
 
+from tallystick._connection.calls import REFUSE_WRITE, SANDBOX, Sandbox
 from tallystick._inspection.stacks import is_from_signal_handler
-from tallystick._rpc.calls import REFUSE_WRITE, SANDBOX, Sandbox
 from tallystick._util.context_variables import setting
 from tallystick.runs.current import CURRENT
 from tallystick.runs.lanes import InLane

@@ -14,6 +14,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
 from tallystick._common.call_limits import RUNS_READ
+from tallystick._connection.calls import Answer
+from tallystick._connection.for_run import for_run
+from tallystick._connection.watch import follow
 from tallystick._model.digests import digest_number
 from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text, to_time
 from tallystick._model.log import Consistency
@@ -22,9 +25,6 @@ from tallystick._model.run_errors import other_options
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._model.tags import tag_texts
-from tallystick._rpc.calls import Answer
-from tallystick._rpc.for_run import for_run
-from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused

@@ -12,11 +12,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from tallystick._common.long_lived import LongLivedTasks
+from tallystick._connection.retry import wait_s
 from tallystick._inspection import assumptions
 from tallystick._model.json import JSON, check_text
 from tallystick._model.names import JOURNAL_CLAIM
 from tallystick._model.question_names import is_hold
-from tallystick._rpc.retry import wait_s
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.leases.worker_lease import ClaimedLease, WorkerLease

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
-from tallystick._rpc.token import HASH_CHARS, HASH_KEY
+from tallystick._connection.token import HASH_CHARS, HASH_KEY
 from tallystick.errors import Denied, Reason, TallystickError
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.identity import Credentials, Identity

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from tallystick import Client, Conflict, Denied, Invalid, Reason, Revision
 from tallystick._common.printable import one_line, printable
-from tallystick._folder.files import folder_from
+from tallystick._connection.folder.files import folder_from
 from tallystick._model.json import clock, encode, to_time
 from tallystick.access import Caller
 from tallystick_node.access import limits

@@ -14,8 +14,8 @@ import click
 
 from tallystick import Client, Consistency
 from tallystick._common.printable import printable
-from tallystick._folder.files import ALIVE_NAME, CLIENTS_NAME, DATA_NAME, folder_from, is_store
-from tallystick._folder.lock_file import LockFile
+from tallystick._connection.folder.files import ALIVE_NAME, CLIENTS_NAME, DATA_NAME, folder_from, is_store
+from tallystick._connection.folder.lock_file import LockFile
 from tallystick.errors import Unavailable
 from tallystick.v1.maintenance_pb2 import CompactFilesRequest, CompactFilesResponse
 from tallystick_node.cli.connection import Connection, connection_options

@@ -16,8 +16,8 @@ from msgspec import Struct, field
 
 import tallystick
 from tallystick._common.printable import printable
-from tallystick._folder.files import folder_from, is_store
-from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS
+from tallystick._connection.endpoint import DEFAULT_ENDPOINTS
+from tallystick._connection.folder.files import folder_from, is_store
 from tallystick.schemas import SchemaKnowledge
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.python_objects import load_upcasters

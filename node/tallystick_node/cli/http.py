@@ -18,7 +18,7 @@ import click
 
 import tallystick
 from tallystick._common.extras import install_advice
-from tallystick._folder.files import folder_from
+from tallystick._connection.folder.files import folder_from
 from tallystick._util.server_signals import stopped_by_signals
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode

@@ -15,7 +15,7 @@ import click
 from tallystick._common.encryption.keys import parse_key
 from tallystick._common.encryption.pem import is_encrypted, read_pem
 from tallystick._common.encryption.store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN, key_from_environment
-from tallystick._folder.files import data_folder_of
+from tallystick._connection.folder.files import data_folder_of
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.storage_access import master_key, storage_failures
 from tallystick_node.config.key_settings import read_key_path

@@ -9,7 +9,7 @@ import click
 
 import tallystick
 from tallystick._common.cancellation import cancel_and_wait
-from tallystick._folder.files import folder_from, is_store
+from tallystick._connection.folder.files import folder_from, is_store
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, failure_for
 

@@ -20,7 +20,7 @@ import tallystick
 from tallystick import ContextsStatus, EndpointStatus, NodeStatus, Reason, Role
 from tallystick._common.encryption.pem import load_pem
 from tallystick._common.printable import printable
-from tallystick._folder.files import folder_from
+from tallystick._connection.folder.files import folder_from
 from tallystick.errors import REASONS, Unavailable
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode

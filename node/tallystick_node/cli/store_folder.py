@@ -13,8 +13,8 @@ from typing import Final
 import click
 
 from tallystick._common.printable import one_line
-from tallystick._folder.files import DATA_NAME, NODE_NAME, data_folder_of, prepare_folder
-from tallystick._folder.lock_file import LockFile, has_clients
+from tallystick._connection.folder.files import DATA_NAME, NODE_NAME, data_folder_of, prepare_folder
+from tallystick._connection.folder.lock_file import LockFile, has_clients
 from tallystick_node.backups.access import KeptAccess, RestoredAccess
 from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError
 from tallystick_node.backups.restore import Restored, RestoreId, restore

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final
 
 from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys
-from tallystick._folder.files import DATA_NAME, NODE_NAME, serving_socket
-from tallystick._folder.limits import START_S
-from tallystick._folder.lock_file import LockFile
-from tallystick._folder.node_process import KEYS_FLAG
+from tallystick._connection.folder.files import DATA_NAME, NODE_NAME, serving_socket
+from tallystick._connection.folder.limits import START_S
+from tallystick._connection.folder.lock_file import LockFile
+from tallystick._connection.folder.node_process import KEYS_FLAG
 from tallystick.errors import Reason, TallystickError
 
 _POLL_S: Final = 0.01

@@ -6,7 +6,7 @@ import errno
 from pathlib import Path
 
 from tallystick._common.encryption.store_keys import StoreKeys
-from tallystick._folder.files import DATA_NAME
+from tallystick._connection.folder.files import DATA_NAME
 from tallystick_node.storage.encryption.conversion import decrypt_folder
 from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.folder import check_unchanged, find_keyring, open_keyring

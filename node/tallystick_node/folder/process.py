@@ -18,7 +18,7 @@ from typing import Final
 import uvloop
 
 from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys
-from tallystick._folder.files import (
+from tallystick._connection.folder.files import (
     CLIENTS_NAME,
     DATA_NAME,
     FRAMES_NAME,
@@ -28,8 +28,8 @@ from tallystick._folder.files import (
     socket_names,
     socket_path,
 )
-from tallystick._folder.limits import LOG_BYTES, RENEW_S, SILENT_S
-from tallystick._folder.lock_file import LockFile
+from tallystick._connection.folder.limits import LOG_BYTES, RENEW_S, SILENT_S
+from tallystick._connection.folder.lock_file import LockFile
 from tallystick.errors import Reason, Unavailable
 from tallystick_node.config.values import Member, NodeConfig
 from tallystick_node.folder.sign_of_life import SignOfLife

@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tallystick._folder.files import ALIVE_NAME
-from tallystick._folder.limits import SILENT_S
+from tallystick._connection.folder.files import ALIVE_NAME
+from tallystick._connection.folder.limits import SILENT_S
 from tallystick.errors import Reason, Unavailable
 from tallystick_node.host.system import boot_id
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, cast
 import grpc
 
 from tallystick import Client, Consistency, NodeStatus, TallystickError
-from tallystick._rpc.environment import Transport
+from tallystick._connection.environment import Transport
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.cluster_status import leader_of
 from tallystick.testing.history import History
@@ -225,7 +225,7 @@ class Clients(Faults):
 
 
 class SimEnvironment:
-    """Implements `tallystick._rpc.environment.Environment`.
+    """Implements `tallystick._connection.environment.Environment`.
 
     Args:
         only: the one address that the client reaches; empty: all.

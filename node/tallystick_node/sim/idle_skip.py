@@ -22,8 +22,8 @@ from typing import Any, Final, cast
 
 from msgspec import Struct, field
 
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.endpoint import Endpoint
+from tallystick._connection.calls import Calls
+from tallystick._connection.endpoint import Endpoint
 from tallystick._util.late_task import LateTask
 from tallystick._util.routines import ROUTINE
 from tallystick.contexts.leader_contact import AwaitsCheck, Contact, LeaderContacts

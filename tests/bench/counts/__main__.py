@@ -19,7 +19,7 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from tallystick._folder.files import ALIVE_NAME
+from tallystick._connection.folder.files import ALIVE_NAME
 from tallystick.testing.local_processes import LocalProcesses
 
 HERE = Path(__file__).parent

@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from tallystick import Client, Unavailable, Undecided, ops
-from tallystick._rpc.environment import TRANSPORT_VARIABLE, Transport
+from tallystick._connection.environment import TRANSPORT_VARIABLE, Transport
 from tallystick.testing.wait import eventually
 from tests.cluster.harness.cluster import Cluster
 

@@ -67,7 +67,9 @@ def exported() -> InMemorySpanExporter:
 def tracer(exported: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch) -> Tracer:
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exported))
-    monkeypatch.setattr("tallystick._rpc.tracing._tracer", provider.get_tracer("tallystick"))  # a global one would stay
+    monkeypatch.setattr(
+        "tallystick._connection.tracing._tracer", provider.get_tracer("tallystick")
+    )  # a global one would stay
     return provider.get_tracer("program")
 
 
@@ -149,7 +151,7 @@ def test_log_records_of_a_traced_call_have_its_id(tracer: Tracer) -> None:
 
 def test_a_client_without_the_extra_is_told_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    monkeypatch.delitem(sys.modules, "tallystick._rpc.tracing")
+    monkeypatch.delitem(sys.modules, "tallystick._connection.tracing")
     with pytest.raises(tallystick.Invalid, match=r"\[otel\]"):
         tallystick.connect(tmp_path, tracing=True)
 

@@ -20,7 +20,7 @@ from tallystick import (
     Revision,
     ops,
 )
-from tallystick._rpc.retry import Retry
+from tallystick._connection.retry import Retry
 from tallystick.v1 import context_pb2
 from tests.cluster.harness.cluster import Cluster
 

@@ -16,8 +16,8 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Invalid, Reason, ops
-from tallystick._folder.files import ALIVE_NAME, FRAMES_NAME, grpc_address, socket_path
-from tallystick._folder.node_process import NodeStart
+from tallystick._connection.folder.files import ALIVE_NAME, FRAMES_NAME, grpc_address, socket_path
+from tallystick._connection.folder.node_process import NodeStart
 from tallystick.v1 import calls_pb2, calls_pb2_grpc
 from tallystick_node.folder.sign_of_life import SignOfLife
 from tests.cluster.harness.folder import PROGRAM_S, Store

@@ -11,9 +11,9 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tallystick._folder import endpoint
-from tallystick._folder.files import START_NAME, prepare_folder
-from tallystick._folder.lock_file import LockFile
+from tallystick._connection.folder import endpoint
+from tallystick._connection.folder.files import START_NAME, prepare_folder
+from tallystick._connection.folder.lock_file import LockFile
 from tests.cluster.harness.backup import tallystick as command
 
 

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from tallystick._folder.files import ALIVE_NAME, LOG_NAME, NODE_NAME
-from tallystick._folder.lock_file import LockFile
+from tallystick._connection.folder.files import ALIVE_NAME, LOG_NAME, NODE_NAME
+from tallystick._connection.folder.lock_file import LockFile
 
 PROGRAM_S: Final = 90.0
 END_S: Final = 30.0

@@ -8,7 +8,7 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Reason, StaleOwner, TallystickError, Unavailable, Undecided, ops
-from tallystick._rpc.calls import Calls
+from tallystick._connection.calls import Calls
 from tallystick.testing import flaky
 
 

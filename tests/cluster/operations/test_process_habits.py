@@ -18,7 +18,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 import tallystick
 from tallystick import Invalid, Overloaded, Reason, ops
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.retry import failure_of
 from tallystick.testing import LocalCluster
 from tallystick.testing.ports import FreeAddresses
 from tallystick.v1 import common_pb2, state_pb2, state_pb2_grpc

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tallystick import Client, Conflict, Consistency, Reason, StaleOwner, Unavailable, Undecided
-from tallystick._rpc.environment import SystemEnvironment
+from tallystick._connection.environment import SystemEnvironment
 from tallystick.contexts.context import Context
 from tallystick.testing import LocalCluster
 from tallystick.testing.wait import eventually

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tallystick._rpc.calls import Calls
+from tallystick._connection.calls import Calls
 from tallystick.integrations.langgraph import TallystickSaver, backlog
 from tallystick.runs.pitfalls import warn_once
 from tallystick.testing import LocalCluster

@@ -5,7 +5,7 @@ import random
 import pytest
 from langgraph.store.base import PutOp
 
-from tallystick._rpc.calls import Calls
+from tallystick._connection.calls import Calls
 from tallystick.integrations.langgraph import TallystickStore, store_listings
 from tests.cluster.harness.access import AccessCluster, grant
 from tests.integrations.langgraph import store_fixtures

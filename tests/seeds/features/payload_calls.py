@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import grpc
 
 from tallystick import Client, Consistency
-from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.calls import AttemptError, Calls
+from tallystick._connection.retry import failure_of
 from tallystick.v1 import payload_pb2
 from tallystick_node.core.payloads import ChunkRef, manifest_of
 

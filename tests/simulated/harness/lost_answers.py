@@ -9,8 +9,8 @@ from unittest.mock import patch
 import pytest
 
 from tallystick import Client, Undecided
-from tallystick._rpc.calls import AttemptError
-from tallystick._rpc.retry import Failure
+from tallystick._connection.calls import AttemptError
+from tallystick._connection.retry import Failure
 
 
 async def lost_answer(client: Client, method: str, call: Awaitable[object]) -> Undecided:

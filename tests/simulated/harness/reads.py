@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from tallystick import Mutation, RetentionPolicy, TallystickError, ops
-from tallystick._rpc.call_stream import _Method
+from tallystick._connection.call_stream import _Method
 from tallystick.testing import SimCluster
 
 

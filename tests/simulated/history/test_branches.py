@@ -22,7 +22,7 @@ from tallystick import (
     StaleOwner,
     ops,
 )
-from tallystick._rpc.calls import Answer, Method
+from tallystick._connection.calls import Answer, Method
 from tallystick.testing import SimCluster
 from tallystick.v1 import branch_pb2, common_pb2
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tallystick import Conflict, Unavailable, Undecided, ops
-from tallystick._rpc.environment import Transport
+from tallystick._connection.environment import Transport
 from tallystick.testing import SimCluster
 
 ALL = 1_000_000

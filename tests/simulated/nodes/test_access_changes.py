@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from tallystick import Denied, Reason, Revision, TallystickError, Unavailable, Undecided, ops
-from tallystick._rpc.calls import AttemptError
+from tallystick._connection.calls import AttemptError
 from tallystick.testing import SimCluster
 from tallystick.v1 import cluster_pb2, context_pb2, maintenance_pb2, state_pb2
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction

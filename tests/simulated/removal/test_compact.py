@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from tallystick import Denied, Mutation, Reason, RetentionHold, RetentionPolicy, Undecided, ops
-from tallystick._rpc.calls import AttemptError
-from tallystick._rpc.retry import Failure
+from tallystick._connection.calls import AttemptError
+from tallystick._connection.retry import Failure
 from tallystick.history import beginning, export
 from tallystick_node.api import retention
 from tallystick_node.config.values import ArchiveSetting

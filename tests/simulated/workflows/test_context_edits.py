@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 import tallystick
-from tallystick._rpc.calls import Calls
+from tallystick._connection.calls import Calls
 from tallystick.contexts import run_edits
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.documents import epochs

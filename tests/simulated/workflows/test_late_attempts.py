@@ -6,7 +6,7 @@ import pytest
 
 import tallystick
 from tallystick import Unavailable
-from tallystick._rpc.calls import AttemptError, Failure
+from tallystick._connection.calls import AttemptError, Failure
 from tests.simulated.workflows.harness import simulated
 
 

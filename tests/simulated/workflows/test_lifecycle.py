@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 import tallystick
-from tallystick._rpc.calls import Calls
+from tallystick._connection.calls import Calls
 from tallystick.v1 import payload_pb2
 from tallystick_node.core import limits
 from tests.simulated.workflows.harness import (

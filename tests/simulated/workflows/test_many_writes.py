@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick._rpc import calls
+from tallystick._connection import calls
 from tests.simulated.workflows.harness import happened, note, simulated
 
 pytestmark = pytest.mark.slow

@@ -25,7 +25,7 @@ def _provider(monkeypatch):
     monkeypatch.delenv("OTEL_SDK_DISABLED", raising=False)
     provider, sdk.exported = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(sdk.exported))
-    monkeypatch.setattr("tallystick._rpc.tracing._tracer", provider.get_tracer("tallystick"))
+    monkeypatch.setattr("tallystick._connection.tracing._tracer", provider.get_tracer("tallystick"))
     sdk.span = provider.get_tracer("program").start_as_current_span
     happened.clear()
 

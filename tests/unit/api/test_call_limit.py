@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.retry import failure_of
 from tallystick.errors import Overloaded, Reason
 from tallystick_node.api.call_dispatch import CallLimit
 from tallystick_node.api.server import _OPTIONS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.retry import failure_of
 from tallystick.errors import Conflict, Invalid, Overloaded, TallystickError
 from tallystick_node.api.calls import Context, abort, status_of
 

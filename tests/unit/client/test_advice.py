@@ -14,9 +14,9 @@ import pytest
 import tallystick
 from tallystick import Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick._common.extras import install_advice
-from tallystick._folder import files
-from tallystick._rpc.endpoint import Endpoint, parse_address
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.endpoint import Endpoint, parse_address
+from tallystick._connection.folder import files
+from tallystick._connection.retry import failure_of
 from tallystick.errors import REASONS, error_for, sent_metadata
 from tallystick_node.cli.errors import NOBODY, failure_for
 

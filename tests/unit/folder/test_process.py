@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from tallystick._folder.files import prepare_folder
+from tallystick._connection.folder.files import prepare_folder
 from tallystick.errors import Unavailable
 from tallystick_node.folder.process import LogFile, run
 from tallystick_node.folder.sign_of_life import SignOfLife
 
 FILL_LOG = """
 import os, pathlib, sys
-from tallystick._folder.limits import LOG_BYTES
+from tallystick._connection.folder.limits import LOG_BYTES
 from tallystick_node.folder.process import LogFile
 
 log = LogFile(pathlib.Path(sys.argv[1]))

@@ -30,10 +30,10 @@ from msgspec import Struct
 
 from tallystick import ops
 from tallystick._common.cancellation import Background
+from tallystick._connection.repeating import AS_IT_IS, if_undecided
 from tallystick._model.digests import digest_of
 from tallystick._model.json import pointer
 from tallystick._model.log import Operation
-from tallystick._rpc.repeating import AS_IT_IS, if_undecided
 from tallystick.contexts.views.values import SAFE_INT, check_text
 from tallystick.errors import Conflict, Invalid, Reason, StaleOwner
 from tallystick.runs.log import AgentLog

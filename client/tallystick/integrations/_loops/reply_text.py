@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from tallystick._connection.calls import REFUSE_WRITE
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._rpc.calls import REFUSE_WRITE
 from tallystick.integrations._loops.call_names import first_call_name, place_digest
 from tallystick.integrations._loops.loop import Loop
 from tallystick.runs.identity import call_name

@@ -30,10 +30,10 @@ from claude_agent_sdk import (
 from tallystick import ops
 from tallystick._client import Client
 from tallystick._common.keyed_locks import KeyedLocks
+from tallystick._connection.retry import wait_s
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
-from tallystick._rpc.retry import wait_s
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations._connection import Connected, Connection, Store, Work
 from tallystick.integrations._values import pack, pack_all, redacted_for_run, unpack, unpack_all

@@ -23,12 +23,12 @@ from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.pregel import Pregel
 from langgraph.types import CachePolicy, Command, Interrupt, StateSnapshot
 
+from tallystick._connection.calls import REFUSE_WRITE, SANDBOX
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON
 from tallystick._model.outline import outline
 from tallystick._model.question_names import YES_AND_NO
-from tallystick._rpc.calls import REFUSE_WRITE, SANDBOX
 from tallystick._warnings import WarningCode
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError

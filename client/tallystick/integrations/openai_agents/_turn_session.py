@@ -11,9 +11,9 @@ from typing import Any, Final, cast
 from agents import RunContextWrapper, Session, TResponseInputItem
 from agents.memory import resolve_session_limit
 
+from tallystick._connection.calls import SANDBOX
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
-from tallystick._rpc.calls import SANDBOX
 from tallystick._warnings import WarningCode
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.loop import (

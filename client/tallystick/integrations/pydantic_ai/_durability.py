@@ -54,10 +54,10 @@ from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from tallystick._common.shield import shield
+from tallystick._connection.calls import SANDBOX
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._rpc.calls import SANDBOX
 from tallystick._util.task_cancels import clear_cancels
 from tallystick._warnings import WarningCode
 from tallystick.errors import TallystickError

@@ -31,10 +31,10 @@ from pydantic_ai.result import StreamedRunResult
 
 from tallystick import ops
 from tallystick._client import Client
+from tallystick._connection.calls import SANDBOX
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
-from tallystick._rpc.calls import SANDBOX
 from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.integrations._attempts import read_and_write

@@ -22,10 +22,10 @@ from msgspec import Struct, field
 
 from tallystick._common.keyed_locks import KeyedLocks
 from tallystick._common.shield import shield
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.watch import follow
 from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, Limit, circle_at
 from tallystick._model.log import Consistency
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.watch import follow
 from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided

@@ -2,7 +2,7 @@
 
 A trial is a first execution in memory, under the names of its original, so equal calls have equal digests. It is
 confined in two places. Each call passes `TrialReplay.begin`, which makes only what it knows to be allowed. Each write
-of any client passes `_rpc/calls.py`, where it changes a copy or ends the trial.
+of any client passes `_connection/calls.py`, where it changes a copy or ends the trial.
 
 - `case.py` has what a trial knows of its original, and the file of an export. `reading.py` gets that from the store.
 - `original.py` finds the original's equal call, and `turns.py` gives outcomes in the original's order.

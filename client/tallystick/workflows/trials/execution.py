@@ -19,10 +19,10 @@ from typing import Any, Final, NoReturn, cast
 import msgspec
 from msgspec import Raw
 
+from tallystick._connection.calls import REFUSE_WRITE, SANDBOX
+from tallystick._connection.for_run import WRITER
 from tallystick._model.json import JSON, decode
 from tallystick._model.shaped import with_shape
-from tallystick._rpc.calls import REFUSE_WRITE, SANDBOX
-from tallystick._rpc.for_run import WRITER
 from tallystick._util.caller_thread import running_loop
 from tallystick._util.context_variables import setting
 from tallystick._util.lazy import lazy

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from tallystick._common.system import SOCKET_PATH_BYTES
-from tallystick._folder.files import (
+from tallystick._connection.folder.files import (
     folder_from,
     is_store,
     prepare_folder,

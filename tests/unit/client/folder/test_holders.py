@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tallystick._folder import holders
-from tallystick._folder.holders import HolderLocks
+from tallystick._connection.folder import holders
+from tallystick._connection.folder.holders import HolderLocks
 
 HOLD = """
 import sys, pathlib
-from tallystick._folder.holders import HolderLocks
+from tallystick._connection.folder.holders import HolderLocks
 locks = HolderLocks(pathlib.Path(sys.argv[1]))
 locks.add("ann")
 locks.add("bob")

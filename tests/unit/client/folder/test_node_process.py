@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick._folder.node_process import NodeStart, _environment
+from tallystick._connection.folder.node_process import NodeStart, _environment
 from tallystick.errors import Reason, Unavailable
 
 
@@ -36,7 +36,7 @@ def test_a_program_that_is_no_plain_python_does_not_start_itself(
 
 
 def test_a_node_that_cannot_be_loaded_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick._folder.node_process.MODULE", "tallystick_node.missing")
+    monkeypatch.setattr("tallystick._connection.folder.node_process.MODULE", "tallystick_node.missing")
     node, end_s = NodeStart(tmp_path), time.monotonic() + 60
     while (failure := node.failure()) is None:
         assert time.monotonic() < end_s

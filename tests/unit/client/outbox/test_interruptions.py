@@ -15,10 +15,10 @@ import pytest
 
 from tallystick import Agent, Invalid, Mutation, Overloaded, QuotaExceeded, Snapshot, Unavailable, Undecided, ops
 from tallystick._common.encryption.store_keys import NO_KEYS
+from tallystick._connection.calls import Calls
+from tallystick._connection.environment import SystemEnvironment
 from tallystick._model.json import JSON
 from tallystick._model.listings import BranchInfo
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.environment import SystemEnvironment
 from tallystick.errors import Conflict, Reason, TallystickError
 from tallystick.outbox.apply_operations import apply
 from tallystick.outbox.entries import Fate

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import grpc
 
-from tallystick._rpc.call_stream import FrameOptions, MultiplexedChannel
+from tallystick._connection.call_stream import FrameOptions, MultiplexedChannel
 from tallystick.errors import NotFound, Reason
 from tallystick.v1 import calls_pb2_grpc
 from tallystick_node.api.call_dispatch import CallLimit, Methods

@@ -11,9 +11,9 @@ import grpc
 import pytest
 
 from tallystick._common import call_limits
-from tallystick._rpc import call_stream
-from tallystick._rpc.retry import failure_of
-from tallystick._rpc.tls import TLS, ssl_context
+from tallystick._connection import call_stream
+from tallystick._connection.retry import failure_of
+from tallystick._connection.tls import TLS, ssl_context
 from tallystick_node.api.call_dispatch import CallDispatch
 from tallystick_node.api.call_stream import FrameCalls, server_context
 from tests.unit.client.rpc.call_server import TIMEOUT_S, over_tcp, serving

@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from tallystick._common import call_limits
-from tallystick._rpc.call_stream import PATH
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.call_stream import PATH
+from tallystick._connection.retry import failure_of
 from tallystick.errors import NotFound, Overloaded, Reason
 from tallystick.v1 import calls_pb2
 from tallystick_node.api import limits

@@ -159,7 +159,7 @@ async def test_what_may_have_been_applied_is_undecided_to_the_end() -> None:
 
 
 async def test_a_frozen_node_does_not_eat_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick._rpc.retry.ATTEMPT_S", 0.3)
+    monkeypatch.setattr("tallystick._connection.retry.ATTEMPT_S", 0.3)
     thaw = asyncio.Event()
     async with nodes(2) as started, tallystick.connect(endpoints(started), namespace="demo") as client:
         await lead(started, started[0], client)

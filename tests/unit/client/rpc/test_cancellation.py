@@ -12,7 +12,7 @@ import pytest
 
 import tallystick
 from tallystick import Client, ops
-from tallystick._rpc.environment import SystemEnvironment
+from tallystick._connection.environment import SystemEnvironment
 
 DEADLINE_S = 20.0
 NEVER_S = 3600.0

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tallystick import errors
-from tallystick._rpc.retry import failure_of
+from tallystick._connection.retry import failure_of
 
 Method = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 

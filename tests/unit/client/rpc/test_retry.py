@@ -8,8 +8,17 @@ import grpc
 import pytest
 
 from tallystick import errors
-from tallystick._rpc.endpoint import MAX_ENDPOINTS, Endpoint, Endpoints
-from tallystick._rpc.retry import ATTEMPT_S, FIRST_ATTEMPT_S, INITIAL_S, MAX_S, Failure, Retry, failure_of, wait_s
+from tallystick._connection.endpoint import MAX_ENDPOINTS, Endpoint, Endpoints
+from tallystick._connection.retry import (
+    ATTEMPT_S,
+    FIRST_ATTEMPT_S,
+    INITIAL_S,
+    MAX_S,
+    Failure,
+    Retry,
+    failure_of,
+    wait_s,
+)
 from tallystick.errors import Reason, StatusCode
 from tests.unit.client.fake_nodes import rich_status
 

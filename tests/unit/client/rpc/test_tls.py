@@ -17,7 +17,7 @@ from cryptography.x509.oid import NameOID
 import tallystick
 from tallystick import ops
 from tallystick._common.encryption.pem import read_pem
-from tallystick._rpc.tls import Certificates, ssl_context
+from tallystick._connection.tls import Certificates, ssl_context
 from tests.unit.client.fake_nodes import History, Node
 
 

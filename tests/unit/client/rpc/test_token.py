@@ -7,8 +7,8 @@ import pytest
 
 import tallystick
 from tallystick import Denied, Invalid, Unavailable, Undecided
-from tallystick._rpc.retry import Failure, Retry
-from tallystick._rpc.token import Token, read_token
+from tallystick._connection.retry import Failure, Retry
+from tallystick._connection.token import Token, read_token
 
 TEXT = "tly_0123abcd_" + "Secret-_" * 5 + "abc"
 

@@ -7,7 +7,7 @@ import asyncio
 import grpc
 import uvloop
 
-from tallystick._rpc.call_stream import _CallExchange
+from tallystick._connection.call_stream import _CallExchange
 
 
 def test_a_call_can_begin_while_the_deadline_of_another_is_due():

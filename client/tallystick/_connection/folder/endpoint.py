@@ -10,8 +10,12 @@ from pathlib import Path
 from typing import Final
 
 from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys, wrong_key
-from tallystick._folder.early_start import EarlyStart
-from tallystick._folder.files import (
+from tallystick._connection.call_stream import FrameOptions
+from tallystick._connection.calls import AttemptError
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.environment import Environment, Transport
+from tallystick._connection.folder.early_start import EarlyStart
+from tallystick._connection.folder.files import (
     CLIENTS_NAME,
     FRAMES_NAME,
     NODE_NAME,
@@ -26,14 +30,10 @@ from tallystick._folder.files import (
     socket_path,
     unusable,
 )
-from tallystick._folder.limits import END_S, START_S
-from tallystick._folder.lock_file import LockFile, has_clients
-from tallystick._folder.node_process import NodeStart
-from tallystick._rpc.call_stream import FrameOptions
-from tallystick._rpc.calls import AttemptError
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.environment import Environment, Transport
-from tallystick._rpc.retry import SILENT_FOLDER, Failure
+from tallystick._connection.folder.limits import END_S, START_S
+from tallystick._connection.folder.lock_file import LockFile, has_clients
+from tallystick._connection.folder.node_process import NodeStart
+from tallystick._connection.retry import SILENT_FOLDER, Failure
 from tallystick.errors import Denied, Reason, TallystickError, Unavailable
 
 _POLL_S: Final = 0.005

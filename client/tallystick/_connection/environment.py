@@ -16,7 +16,7 @@ from typing import Final, Protocol, runtime_checkable
 import grpc
 
 from tallystick._common.channels import open_channel
-from tallystick._rpc.forks import check_not_forked, check_real_threads
+from tallystick._connection.forks import check_not_forked, check_real_threads
 from tallystick.errors import Invalid
 
 TRANSPORT_VARIABLE: Final = "TALLYSTICK_TRANSPORT"

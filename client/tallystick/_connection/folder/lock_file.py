@@ -8,7 +8,7 @@ import weakref
 from pathlib import Path
 from typing import Final
 
-from tallystick._folder.files import CLIENTS_NAME, is_at
+from tallystick._connection.folder.files import CLIENTS_NAME, is_at
 
 
 class LockFile:

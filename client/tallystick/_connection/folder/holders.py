@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from tallystick._common.system import is_byte_free, lock_byte
-from tallystick._folder.files import HOLDERS_NAME, prepare_folder, refused
-from tallystick._folder.limits import DECLARED_HOLDERS
-from tallystick._folder.lock_file import LockFile
+from tallystick._connection.folder.files import HOLDERS_NAME, prepare_folder, refused
+from tallystick._connection.folder.limits import DECLARED_HOLDERS
+from tallystick._connection.folder.lock_file import LockFile
 
 _ENTRY: Final = struct.Struct(">Q")
 _BUCKET_BYTES: Final = 8 * _ENTRY.size

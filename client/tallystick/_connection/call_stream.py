@@ -26,8 +26,8 @@ from msgspec import Struct
 
 from tallystick._common import call_limits as limits
 from tallystick._common.frames import FrameConnection, open_frames, open_socket_frames
+from tallystick._connection.token import Token
 from tallystick._model.names import QUESTIONS
-from tallystick._rpc.token import Token
 from tallystick.v1 import calls_pb2
 
 if TYPE_CHECKING:

@@ -19,15 +19,23 @@ import grpc
 
 from tallystick._common.call_limits import RUN_WRITES
 from tallystick._common.cancellation import Background, cancellations, raise_if_cancelled
+from tallystick._connection.endpoint import Endpoint, Endpoints
+from tallystick._connection.environment import Environment
+from tallystick._connection.retry import (
+    LEAST_ATTEMPT_S,
+    Failure,
+    OutageLog,
+    Retry,
+    failure_of,
+    first_attempt_s,
+    has_timed_out,
+)
+from tallystick._connection.session import Session
+from tallystick._connection.token import Token
 from tallystick._model.events import Event
 from tallystick._model.json import Key, check_text, key_text
 from tallystick._model.log import Consistency
 from tallystick._model.messages import READS
-from tallystick._rpc.endpoint import Endpoint, Endpoints
-from tallystick._rpc.environment import Environment
-from tallystick._rpc.retry import LEAST_ATTEMPT_S, Failure, OutageLog, Retry, failure_of, first_attempt_s, has_timed_out
-from tallystick._rpc.session import Session
-from tallystick._rpc.token import Token
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, TallystickError, Unavailable
 from tallystick.v1 import common_pb2
 

@@ -10,10 +10,10 @@ import fcntl
 import os
 from pathlib import Path
 
-from tallystick._folder.files import CLIENTS_NAME, prepare_folder, serving_socket
-from tallystick._folder.lock_file import LockFile
-from tallystick._folder.node_process import NodeStart
-from tallystick._rpc.forks import check_real_threads
+from tallystick._connection.folder.files import CLIENTS_NAME, prepare_folder, serving_socket
+from tallystick._connection.folder.lock_file import LockFile
+from tallystick._connection.folder.node_process import NodeStart
+from tallystick._connection.forks import check_real_threads
 from tallystick.errors import TallystickError
 
 

@@ -17,14 +17,14 @@ import grpc
 
 from tallystick._common.call_limits import ASK_OTHERS_S, CUT_OFF_S
 from tallystick._common.cancellation import cancellations, raise_if_cancelled
+from tallystick._connection.calls import Answer, AttemptError, Calls
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import ATTEMPT_S, Failure, Retry, failure_of
 from tallystick._model import messages as convert
 from tallystick._model.events import (
     Event,
 )
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.calls import Answer, AttemptError, Calls
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
 from tallystick.errors import Unavailable
 from tallystick.v1 import state_pb2
 

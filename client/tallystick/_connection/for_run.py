@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from tallystick._rpc.calls import Calls
+from tallystick._connection.calls import Calls
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import TallystickError
 

@@ -14,10 +14,10 @@ from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from tallystick._connection.calls import Answer, Calls, Method
+from tallystick._connection.endpoint import Endpoint
+from tallystick._connection.retry import Retry
 from tallystick._model.json import JSON
-from tallystick._rpc.calls import Answer, Calls, Method
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.retry import Retry
 from tallystick._version import __version__
 from tallystick.errors import TallystickError
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, step_pb2, team_pb2

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final, cast
 import grpc
 
 from tallystick._common.call_limits import MAX_REQUEST_BYTES
+from tallystick._connection.call_stream import FrameOptions, MultiplexedChannel
+from tallystick._connection.environment import Environment, Routing, SystemEnvironment, Transport
+from tallystick._connection.tls import Certificates
+from tallystick._connection.token import Token, TokenChannel
 from tallystick._model.json import to_time
 from tallystick._model.messages import READS
-from tallystick._rpc.call_stream import FrameOptions, MultiplexedChannel
-from tallystick._rpc.environment import Environment, Routing, SystemEnvironment, Transport
-from tallystick._rpc.tls import Certificates
-from tallystick._rpc.token import Token, TokenChannel
 from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import (
     access_pb2_grpc,
