@@ -62,7 +62,7 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
         _STORAGE: "GAP_BRANCHES GAP_ACTIVE_BRANCHES GAP_DELETIONS TIMELINE_STEPS TIMELINE_EVENTS",
     },
     "Steps, questions and leases": {
-        "tallystick.runs.large_results": "RESULT_BYTES",
+        "tallystick.runs.serialization.large_results": "RESULT_BYTES",
         "tallystick.runs.details": "REQUEST_BYTES ADDED_BYTES CUT_CHARS CHAIN_S CHAIN_REQUESTS BASES_BYTES",
         "tallystick.runs.questions": "QUESTION_BYTES ID_CHARS",
         _CORE: """STEP_RESULT_BYTES STEP_ERROR_BYTES STEP_DIGEST_BYTES STEP_ATTEMPTS LEASE_TTL_MIN_MS LEASE_TTL_MAX_MS

@@ -174,7 +174,7 @@ if TYPE_CHECKING:
     from tallystick.retention import RetentionInfo as RetentionInfo
     from tallystick.retention import RetentionPlan as RetentionPlan
     from tallystick.retention import RetentionPolicy as RetentionPolicy
-    from tallystick.runs.http_errors import is_transient as is_transient
+    from tallystick.runs.errors.http_errors import is_transient as is_transient
     from tallystick.runs.pause import Pause as Pause
     from tallystick.runs.questions import Question as Question
     from tallystick.runs.retry import GiveUp as GiveUp
@@ -258,7 +258,7 @@ _EXPORTS: Final = (
     ("tallystick.runs.step_decorator", "model_call step"),
     ("tallystick.runs.pause", "Pause"),
     ("tallystick.runs.questions", "Question"),
-    ("tallystick.runs.http_errors", "is_transient"),
+    ("tallystick.runs.errors.http_errors", "is_transient"),
     ("tallystick.runs.retry", "GiveUp"),
     ("tallystick.schemas.registry", "Schemas"),
     ("tallystick.runs.steps", "Steps"),

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from tallystick.runs.call_identity.counts import Counts
+from tallystick.runs.call_identity.identity import ASK
 from tallystick.runs.child_runs import ChildCall
-from tallystick.runs.counts import Counts
-from tallystick.runs.identity import ASK
 from tallystick.runs.journal import Journal
 from tallystick.runs.notes import FAILURE, Notes
 from tallystick.runs.replay import Replay

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import tallystick
 from tallystick._model.json import decode, encode
-from tallystick.runs.stored_errors import VALUE_BYTES, rebuilt_error, stored_error
+from tallystick.runs.errors.stored_errors import VALUE_BYTES, rebuilt_error, stored_error
 from tallystick.secrets.redaction import Redaction
 
 pytestmark = pytest.mark.slow

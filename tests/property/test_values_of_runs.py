@@ -17,8 +17,8 @@ from pydantic import BaseModel
 from tallystick._model.json import decode, encode
 from tallystick._model.serialize import to_json
 from tallystick._model.shaped import decode_result, encode_result, with_shape, with_stored_shape
-from tallystick.runs.json_conversion import reader, sent_shape
-from tallystick.runs.large_results import LargeResults
+from tallystick.runs.serialization.arguments_and_results import reader, sent_shape
+from tallystick.runs.serialization.large_results import LargeResults
 from tallystick.workflows.arguments import Arguments, read_arguments
 from tests.support import typed_values as typed
 

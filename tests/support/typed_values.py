@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel, ConfigDict, Field, RootModel, field_validator
 
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.serialization.arguments_and_results import Types
 
 BERLIN = ZoneInfo("Europe/Berlin")
 

@@ -14,8 +14,8 @@ from tallystick.agents.workflow_agent import workflow_log
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, Unavailable, Undecided
 from tallystick.leases.lease import DEFAULT_TTL_S
-from tallystick.runs.disguised_inputs import check_options
-from tallystick.runs.lanes import own_lane
+from tallystick.runs.call_identity.disguised_inputs import check_options
+from tallystick.runs.call_identity.lanes import own_lane
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.workflows.check import Checker
 from tallystick.workflows.decorator import Workflow

@@ -1,4 +1,4 @@
-"""Read the stored names of steps, which `runs/identity.py` makes, to show them to people."""
+"""Read the stored names of steps, which `runs/call_identity/identity.py` makes, to show them to people."""
 
 from __future__ import annotations
 

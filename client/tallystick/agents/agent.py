@@ -75,10 +75,8 @@ from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step, warn_of_wait
-from tallystick.runs.disguised_inputs import check_options
-from tallystick.runs.identity import LABEL_CHARS
-from tallystick.runs.json_conversion import reader
-from tallystick.runs.large_results import looks_like_reference
+from tallystick.runs.call_identity.disguised_inputs import check_options
+from tallystick.runs.call_identity.identity import LABEL_CHARS
 from tallystick.runs.lasting import marking
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limits.limit_block import LimitBlock
@@ -89,6 +87,8 @@ from tallystick.runs.races.first import first
 from tallystick.runs.refusals import refuse
 from tallystick.runs.retries.step_writes import Repeat, write_once, writing_step
 from tallystick.runs.scope import CURRENT
+from tallystick.runs.serialization.arguments_and_results import reader
+from tallystick.runs.serialization.large_results import looks_like_reference
 from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.runs.steps import StepChange, StepOperations, StepRequests, Steps
 from tallystick.runs.threads import RunExecutor

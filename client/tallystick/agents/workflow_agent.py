@@ -17,11 +17,11 @@ from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, Reason, Refused
 from tallystick.history.diff import diff
 from tallystick.runs.agent_step import Effect
-from tallystick.runs.former_calls import Values
-from tallystick.runs.json_conversion import from_json
+from tallystick.runs.call_identity.former_calls import Values
 from tallystick.runs.log import AgentLog
 from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.serialization.arguments_and_results import from_json
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
 from tallystick.workflows.overwrites import changed_by, replaced_by

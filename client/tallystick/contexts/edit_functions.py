@@ -17,7 +17,7 @@ from tallystick._model.json import JSON
 from tallystick._model.outline import OUTLINED_VALUES, is_record
 from tallystick._model.serialize import is_model, to_json
 from tallystick.errors import Invalid
-from tallystick.runs.implicit_inputs import attribute_names
+from tallystick.runs.call_identity.implicit_inputs import attribute_names
 
 _OBJECT_DEPTH: Final = 4
 

@@ -31,8 +31,8 @@ from tallystick.contexts.views.edit_record import RECORD, EditRecord, refused
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Undecided
 from tallystick.runs.call import Call
-from tallystick.runs.identity import EDIT_CONTEXT, READ_CONTEXT
-from tallystick.runs.implicit_inputs import differing
+from tallystick.runs.call_identity.identity import EDIT_CONTEXT, READ_CONTEXT
+from tallystick.runs.call_identity.implicit_inputs import differing
 from tallystick.runs.notes import EDIT, Note, Notes
 from tallystick.runs.refusals import refuse
 from tallystick.runs.retry import is_ordinary, mark_ordinary

@@ -16,8 +16,8 @@ from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
 from tallystick.http.read_queue import ReadQueue
 from tallystick.http.watches import Watches
-from tallystick.runs.large_results import payload_reference
 from tallystick.runs.questions import Question, Questions
+from tallystick.runs.serialization.large_results import payload_reference
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.arguments import Input, without_details
 from tallystick.workflows.decorator import stored_call

@@ -23,8 +23,8 @@ from tallystick._util.context_variables import setting
 from tallystick._util.signatures import signature
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
+from tallystick.runs.call_identity.identity import without_partial
 from tallystick.runs.current import CURRENT, IN_NAMED_STEP
-from tallystick.runs.identity import without_partial
 from tallystick.runs.step_decorator import outside_run
 from tallystick.runs.step_function import StepFunction
 from tallystick.runs.step_values import Happened, Step, StepError, StepStatus

@@ -15,10 +15,10 @@ from tallystick._model.json import JSON
 from tallystick._model.question_names import id_in_workflow
 from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
-from tallystick.runs.identity import ASK, ONCE, call_name
+from tallystick.runs.call_identity.identity import ASK, ONCE, call_name
+from tallystick.runs.call_identity.origin import NO_SCOPE, Origin
 from tallystick.runs.log import returning
 from tallystick.runs.notes import ASKED, BEGUN, WAIT
-from tallystick.runs.origin import NO_SCOPE, Origin
 from tallystick.runs.questions import CheckType, Question, Questions, of_program
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Caller, outside_runs

@@ -9,10 +9,10 @@ import msgspec
 from msgspec import field
 
 from tallystick._model.json import JSON
-from tallystick.runs.identity import CHILD, twin_modules
+from tallystick.runs.call_identity.identity import CHILD, twin_modules
 
 if TYPE_CHECKING:
-    from tallystick.runs.former_calls import Values
+    from tallystick.runs.call_identity.former_calls import Values
     from tallystick.runs.log import StoredStep
     from tallystick.runs.notes import Note
     from tallystick.runs.races.contestants import Contestant
@@ -39,7 +39,7 @@ class Call(msgspec.Struct, eq=False):
         given: for a step with `identified_by` or an edit with a key, the digest of all its arguments that are JSON.
         tool_input: for a tool, the digest of the arguments that the model has chosen.
         owner: for a step or an edit, a digest of the names and ids that it brings along, but that don't identify it.
-        classes: the marks of the classes in the values that identify it; see `lookalikes.py`.
+        classes: the marks of the classes in the values that identify it; see `serialization/lookalikes.py`.
         once_step: the function and the arguments of a step with `once_per`.
         once_per: that option for a step that outlives the run, and empty for `agent.step`. Otherwise it is None.
         once_given: for a step with `once_per` or an edit with a key, the digest of all its arguments.

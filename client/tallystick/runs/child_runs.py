@@ -18,11 +18,11 @@ from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs.call import Call
-from tallystick.runs.former_calls import Values
-from tallystick.runs.identity import CHILD, function_name, run_identity, without_partial
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.call_identity.former_calls import Values
+from tallystick.runs.call_identity.identity import CHILD, function_name, run_identity, without_partial
 from tallystick.runs.notes import CHILD_BEGUN
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.serialization.arguments_and_results import Types
 
 
 class ChildCall:

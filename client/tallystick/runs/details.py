@@ -25,7 +25,7 @@ import orjson
 from tallystick._model.json import decode, dumps
 from tallystick._model.log import MAIN, Consistency
 from tallystick.errors import TallystickError
-from tallystick.runs.error_credentials import (
+from tallystick.runs.errors.error_credentials import (
     KNOWN_KINDS,
     is_credential,
     text_without_credentials,

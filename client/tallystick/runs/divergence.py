@@ -9,12 +9,21 @@ from typing import Final, NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import (
+    CHILD,
+    IN_LOOP,
+    NAMED_STEP,
+    OTHERS_STEP,
+    STEP,
+    STEP_LABELS,
+    TURN_KEY,
+    stored_label,
+)
+from tallystick.runs.call_identity.labels import is_of_program
+from tallystick.runs.call_identity.matching import CLASSES, differing
+from tallystick.runs.call_identity.origin import OTHER_ARGUMENTS
 from tallystick.runs.decisions import Decision
 from tallystick.runs.history import StoredCall
-from tallystick.runs.identity import CHILD, IN_LOOP, NAMED_STEP, OTHERS_STEP, STEP, STEP_LABELS, TURN_KEY, stored_label
-from tallystick.runs.labels import is_of_program
-from tallystick.runs.matching import CLASSES, differing
-from tallystick.runs.origin import OTHER_ARGUMENTS
 from tallystick.runs.scope import Scope
 
 CHOICES: Final = 100

@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.call_identity.identity import ASK, DONE, EVENT_WAITS, READS, call_name, call_parts, stored_label
+from tallystick.runs.call_identity.origin import Origin, fields_in
 from tallystick.runs.decisions import Decision
 from tallystick.runs.history import RunHistory, StoredCall
-from tallystick.runs.identity import ASK, DONE, EVENT_WAITS, READS, call_name, call_parts, stored_label
 from tallystick.runs.notes import ASKED, BEGUN, DIVERGED, FAILURE, KEPT, PASSED, WAIT, Note, Notes
-from tallystick.runs.origin import Origin, fields_in
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call

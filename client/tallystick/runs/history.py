@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.identity import IN_LOOP, NOTE, ONCE, OTHERS_STEP, RECEIVE, call_parts, stored_label
+from tallystick.runs.call_identity.identity import IN_LOOP, NOTE, ONCE, OTHERS_STEP, RECEIVE, call_parts, stored_label
+from tallystick.runs.call_identity.origin import NO_SCOPE, Origin, arguments_in, arguments_text
 from tallystick.runs.log import EarlierStep, RunLog
 from tallystick.runs.notes import ASKED, CUT, FAILURE, OPENED, WAIT, Note
-from tallystick.runs.origin import NO_SCOPE, Origin, arguments_in, arguments_text
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope

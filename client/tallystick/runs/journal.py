@@ -35,19 +35,19 @@ from tallystick._model.divergence import Divergence, error_metadata
 from tallystick.errors import Conflict, Reason
 from tallystick.runs import divergence, rest
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, TURN_KEY, stored_label
+from tallystick.runs.call_identity.labels import OVERWRITES
+from tallystick.runs.call_identity.matching import may_be_for_same_item
+from tallystick.runs.call_identity.origin import OWN_ERROR, Origin
 from tallystick.runs.decisions import Decision, Decisions
 from tallystick.runs.divergence import Difference
 from tallystick.runs.earlier_releases import UNRECORDED, EarlierRelease
+from tallystick.runs.errors.tracebacks import described
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
-from tallystick.runs.identity import ASK, EVENT_WAITS, LIMIT, PATCHED, TURN_KEY, stored_label
-from tallystick.runs.labels import OVERWRITES
-from tallystick.runs.matching import may_be_for_same_item
 from tallystick.runs.notes import BEGUN, COUNTED, CUT, DECIDED, OPENED, PATCH, Note
-from tallystick.runs.origin import OWN_ERROR, Origin
 from tallystick.runs.retries.failures import Failure
 from tallystick.runs.retries.skipped_work import is_granted
 from tallystick.runs.scope import WAKE_ITERATIONS, Scope, outside_runs
-from tallystick.runs.tracebacks import described
 
 if TYPE_CHECKING:
     from tallystick._inspection.tasks import Survey

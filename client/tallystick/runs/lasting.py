@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import NAMED_STEP, ONCE, STEP, function_in, once_values, stored_label
+from tallystick.runs.call_identity.origin import OWN_ERROR, Origin, arguments_text
 from tallystick.runs.history import StoredCall
-from tallystick.runs.identity import NAMED_STEP, ONCE, STEP, function_in, once_values, stored_label
 from tallystick.runs.log import AgentLog, EarlierStep, RunLog, StoredStep
-from tallystick.runs.origin import OWN_ERROR, Origin, arguments_text
 from tallystick.runs.retries.failed_calls import handler_mark
 from tallystick.runs.step_function import ONCE_CLASSES
 from tallystick.runs.steps import INPUT_DIGEST

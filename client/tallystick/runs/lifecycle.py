@@ -32,11 +32,8 @@ from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Denied, Invalid, Reason, TallystickError, Unavailable, Undecided
 from tallystick.leases.write_epoch import NO_LEASE, PauseGate
 from tallystick.runs.asking import Asking
-from tallystick.runs.child_runs import ChildCall
-from tallystick.runs.current import RUN_GUARD
-from tallystick.runs.former_calls import Values, former_runs, has_classes
-from tallystick.runs.hidden_fields import loses_content
-from tallystick.runs.identity import (
+from tallystick.runs.call_identity.former_calls import Values, former_runs, has_classes
+from tallystick.runs.call_identity.identity import (
     FIRST_RUN,
     NOTE,
     call_name,
@@ -54,13 +51,13 @@ from tallystick.runs.identity import (
     twin_modules,
     without_partial,
 )
-from tallystick.runs.implicit_inputs import differing, plain_fields
-from tallystick.runs.json_conversion import Types
-from tallystick.runs.lanes import LANE, InLane, Lane, own_lane, watch_continued_runs
+from tallystick.runs.call_identity.implicit_inputs import differing, plain_fields
+from tallystick.runs.call_identity.lanes import LANE, InLane, Lane, own_lane, watch_continued_runs
+from tallystick.runs.child_runs import ChildCall
+from tallystick.runs.current import RUN_GUARD
 from tallystick.runs.lasting import lasting_calls, origin_at
 from tallystick.runs.lease import RunLease
 from tallystick.runs.log import AgentLog, EarlierStep
-from tallystick.runs.lookalikes import ADD_FIELD, classes_in, has_objects, lookalike_run, other_class, replaced_marks
 from tallystick.runs.notes import OBJECT, Notes
 from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Question, of_program, schema_of
@@ -69,6 +66,16 @@ from tallystick.runs.retries.failed_calls import to_try_again
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.serialization.arguments_and_results import Types
+from tallystick.runs.serialization.hidden_fields import loses_content
+from tallystick.runs.serialization.lookalikes import (
+    ADD_FIELD,
+    classes_in,
+    has_objects,
+    lookalike_run,
+    other_class,
+    replaced_marks,
+)
 from tallystick.runs.step_values import StepError
 from tallystick.runs.steps import StepRequests
 from tallystick.v1 import lease_pb2

@@ -25,9 +25,9 @@ from tallystick._model.json import JSON
 from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason, Refused, TallystickError
 from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure
-from tallystick.runs.identity import ONCE
+from tallystick.runs.call_identity.identity import ONCE
+from tallystick.runs.call_identity.recorded_arguments import CallArguments
 from tallystick.runs.previews import preview_of
-from tallystick.runs.recorded_arguments import CallArguments
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.step_values import StepError, StepStatus
 from tallystick.runs.steps import PAGE, PREFIX_PAGE, LogHasMovedError, StepExtras, StepRequests, name_before

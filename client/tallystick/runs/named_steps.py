@@ -15,7 +15,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick.errors import NotFound
 from tallystick.runs.call import Call
-from tallystick.runs.identity import NAMED_STEP, ONCE, OTHERS_STEP, RUN, call_name
+from tallystick.runs.call_identity.identity import NAMED_STEP, ONCE, OTHERS_STEP, RUN, call_name
 from tallystick.runs.run import on_loop
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.runs.steps import INPUT_DIGEST, Steps

@@ -19,7 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, with_code
-from tallystick.runs.identity import NOTE, call_name, call_parts
+from tallystick.runs.call_identity.identity import NOTE, call_name, call_parts
 from tallystick.runs.log import EarlierStep, RunLog, returning
 from tallystick.runs.pitfalls import warn_once
 

@@ -12,16 +12,20 @@ from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.first_arguments import ask_after_retry, has_other_arguments, make_with_first_arguments
-from tallystick.runs.hidden_fields import has_unstored_part, marks_with_subclass_fields
+from tallystick.runs.call_identity.first_arguments import (
+    ask_after_retry,
+    has_other_arguments,
+    make_with_first_arguments,
+)
 from tallystick.runs.lasting import once_classes, origin_at
 from tallystick.runs.log import StoredStep, returning
-from tallystick.runs.lookalikes import ADD_FIELD, has_objects, other_class, replaced_marks
-from tallystick.runs.own_objects import is_same_object
 from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.serialization.hidden_fields import has_unstored_part, marks_with_subclass_fields
+from tallystick.runs.serialization.lookalikes import ADD_FIELD, has_objects, other_class, replaced_marks
+from tallystick.runs.serialization.own_objects import is_same_object
 from tallystick.runs.step_function import StepCall, StepFunction
 
 _UNKNOWN: Final = frozenset({Reason.STEP_AMBIGUOUS, Reason.STEP_FAILED})

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from tallystick._common.printable import one_line
 from tallystick._model.json import JSON, encode
 from tallystick._util.library_files import is_of_library
-from tallystick.runs.error_credentials import KNOWN_KINDS, text_without_credentials
+from tallystick.runs.errors.error_credentials import KNOWN_KINDS, text_without_credentials
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard

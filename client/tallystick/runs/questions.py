@@ -36,9 +36,9 @@ from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
-from tallystick.runs.identity import ONCE
-from tallystick.runs.json_conversion import sent_shape
+from tallystick.runs.call_identity.identity import ONCE
 from tallystick.runs.retry import mark_final
+from tallystick.runs.serialization.arguments_and_results import sent_shape
 from tallystick.v1 import state_pb2
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 Each call of a run takes the path of `Replay.call`, whether it is a step, a question, a wait or a child run:
 
-1. Identify it. Its name has its function, its arguments and a count; see `matching.py`.
+1. Identify it. Its name has its function, its arguments and a count; see `call_identity/matching.py`.
 2. Look up what an earlier execution has stored under that name.
 3. Wait for its turn, which `journal.py` decides.
 4. Return its stored result, or raise its stored failure. If it has neither, make it. A step gets several attempts.
@@ -44,11 +44,8 @@ from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.call import Call
-from tallystick.runs.error_classes import local_error_classes
-from tallystick.runs.former_calls import former_once_name, take_former
-from tallystick.runs.hidden_fields import marks_with_subclass_fields
-from tallystick.runs.history import RunHistory, StoredCall
-from tallystick.runs.identity import (
+from tallystick.runs.call_identity.former_calls import former_once_name, take_former
+from tallystick.runs.call_identity.identity import (
     ASK,
     CHILD,
     EDIT_CONTEXT,
@@ -61,16 +58,17 @@ from tallystick.runs.identity import (
     call_name,
     stored_label,
 )
+from tallystick.runs.call_identity.lanes import count_call
+from tallystick.runs.call_identity.matching import Matching
+from tallystick.runs.call_identity.origin import Origin, arguments_text
+from tallystick.runs.call_identity.swappable_calls import SwappableCalls, is_known_by_order
+from tallystick.runs.errors.error_classes import local_error_classes
+from tallystick.runs.history import RunHistory, StoredCall
 from tallystick.runs.journal import Journal
-from tallystick.runs.lanes import count_call
 from tallystick.runs.lasting import OnceOrders, is_mark_of, marking
 from tallystick.runs.limits.spare_threads import collecting_jobs
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
-from tallystick.runs.lookalikes import classes_in, has_objects
-from tallystick.runs.losses import SCALARS
-from tallystick.runs.matching import Matching
 from tallystick.runs.notes import BEGUN, CANCELLED, CHILD_BEGUN, COUNTED, CUT, FAILURE, KEYED, Note, Notes
-from tallystick.runs.origin import Origin, arguments_text
 from tallystick.runs.parameters import EFFECT_KEY
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (
@@ -99,10 +97,12 @@ from tallystick.runs.retries.lost_tasks import LostTasks
 from tallystick.runs.retries.step_writes import note_writes
 from tallystick.runs.retry import RetryPolicy, mark_final
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
+from tallystick.runs.serialization.hidden_fields import marks_with_subclass_fields
+from tallystick.runs.serialization.lookalikes import classes_in, has_objects
+from tallystick.runs.serialization.losses import SCALARS
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.runs.steps import INPUT_DIGEST
-from tallystick.runs.swappable_calls import SwappableCalls, is_known_by_order
 from tallystick.runs.threads import end_of
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Final
 from tallystick._inspection import assumptions
 from tallystick._inspection.tasks import Survey
 from tallystick.runs.call import Call
-from tallystick.runs.identity import LIMIT
+from tallystick.runs.call_identity.identity import LIMIT
 from tallystick.runs.scope import CURRENT, Scope
 
 BUSY_S: Final = 600.0

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from tallystick._frameworks import is_signal
 from tallystick.errors import TallystickError
-from tallystick.runs.http_errors import retry_after_s
+from tallystick.runs.errors.http_errors import retry_after_s
 
 if TYPE_CHECKING:
     from tallystick.runs.limits.step_limit import StepLimit

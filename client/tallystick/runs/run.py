@@ -23,29 +23,29 @@ from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.disguised_inputs import disguised_input
-from tallystick.runs.first_arguments import make_identified
-from tallystick.runs.former_calls import Values, former_once_name
-from tallystick.runs.hidden_fields import marks_with_subclass_fields
-from tallystick.runs.identity import (
+from tallystick.runs.call_identity.disguised_inputs import disguised_input
+from tallystick.runs.call_identity.first_arguments import make_identified
+from tallystick.runs.call_identity.former_calls import Values, former_once_name
+from tallystick.runs.call_identity.identity import (
     DONE,
     IN_LOOP,
     PATCHED,
     STEP,
     call_digest,
 )
-from tallystick.runs.implicit_inputs import owner_digest
-from tallystick.runs.labels import is_of_program
-from tallystick.runs.lanes import start_in_given_order
-from tallystick.runs.lookalikes import has_objects
+from tallystick.runs.call_identity.implicit_inputs import owner_digest
+from tallystick.runs.call_identity.labels import is_of_program
+from tallystick.runs.call_identity.lanes import start_in_given_order
+from tallystick.runs.call_identity.origin import argument_digests
 from tallystick.runs.once_per import OnceSteps
-from tallystick.runs.origin import argument_digests
-from tallystick.runs.own_objects import is_same_object
 from tallystick.runs.questions import CheckType
 from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp, exit_as_error
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
+from tallystick.runs.serialization.hidden_fields import marks_with_subclass_fields
+from tallystick.runs.serialization.lookalikes import has_objects
+from tallystick.runs.serialization.own_objects import is_same_object
 from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.runs.threads import HAS_LIMITED_STEPS, POOL_TASK, AwaitedThread, PoolTask, ThreadCancels
 

@@ -25,15 +25,15 @@ from tallystick._util.caller_thread import CALLER_ERROR, running_loop
 from tallystick._util.lazy import lazy
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import TallystickError
-from tallystick.runs.counts import Counts
+from tallystick.runs.call_identity.counts import Counts
+from tallystick.runs.call_identity.identity import CHILD, ONCE
+from tallystick.runs.call_identity.labels import ADDRESSED
+from tallystick.runs.call_identity.lanes import LANE
 from tallystick.runs.current import CURRENT as CURRENT
 from tallystick.runs.current import FRAMEWORK_LOOPS, RUN_GUARD
-from tallystick.runs.identity import CHILD, ONCE
-from tallystick.runs.labels import ADDRESSED
-from tallystick.runs.lanes import LANE
 from tallystick.runs.notes import DEFAULTS
 from tallystick.runs.retries.failures import Failures
-from tallystick.runs.shapes import made_defaults
+from tallystick.runs.serialization.shapes import made_defaults
 
 if TYPE_CHECKING:
     from tallystick.runs.call import Call

@@ -18,8 +18,8 @@ from tallystick._model.serialize import to_json
 from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import canonical, diff, same
 from tallystick.history.diff_operations import MUTATION_OPERATIONS, cost_bytes, operations
-from tallystick.runs.json_conversion import Types
 from tallystick.runs.parameters import STATE as STATE
+from tallystick.runs.serialization.arguments_and_results import Types
 from tallystick.schemas.pydantic_models import Model
 from tallystick.schemas.unknown_fields import keep_unknown_fields, keep_unread_fields
 

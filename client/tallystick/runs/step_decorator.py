@@ -225,7 +225,7 @@ def model_call(
     Raises:
         Invalid: The options don't fit the function, or another function already has this name.
     """
-    from tallystick.runs.http_errors import is_transient
+    from tallystick.runs.errors.http_errors import is_transient
 
     retry = RetryPolicy(ATTEMPTS, is_transient if retry_on is None else retry_on, backoff, timeout_s)
     options = name, once_per, identified_by, attempts, retry

@@ -24,10 +24,7 @@ from tallystick._model.serialize import argument_json, is_argument, stored_field
 from tallystick._model.shaped import Shape, Shaped
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.common_types import types_in, with_types
-from tallystick.runs.forks import end_fork
-from tallystick.runs.hidden_fields import has_template, is_secret, loses_content
-from tallystick.runs.identity import (
+from tallystick.runs.call_identity.identity import (
     STEP_LABELS,
     check_label,
     former_name,
@@ -36,12 +33,15 @@ from tallystick.runs.identity import (
     once_name,
     stored_label,
 )
-from tallystick.runs.implicit_inputs import plain_fields
-from tallystick.runs.json_conversion import Types, unstored_result
-from tallystick.runs.losses import SCALARS, Allowed, first_loss
-from tallystick.runs.own_objects import data_of, is_of_library
+from tallystick.runs.call_identity.implicit_inputs import plain_fields
+from tallystick.runs.forks import end_fork
 from tallystick.runs.parameters import EFFECT_KEY, FILLED, OWNERS, STATE, Parameters
 from tallystick.runs.retry import ATTEMPTS, GiveUp, RetryPolicy
+from tallystick.runs.serialization.arguments_and_results import Types, unstored_result
+from tallystick.runs.serialization.common_types import types_in, with_types
+from tallystick.runs.serialization.hidden_fields import has_template, is_secret, loses_content
+from tallystick.runs.serialization.losses import SCALARS, Allowed, first_loss
+from tallystick.runs.serialization.own_objects import data_of, is_of_library
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -448,7 +448,7 @@ class Unfreezing:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if error is not None:
-            from tallystick.runs.stored_errors import unfreeze
+            from tallystick.runs.errors.stored_errors import unfreeze
 
             unfreeze(error.error if isinstance(error, GiveUp) else error)
 

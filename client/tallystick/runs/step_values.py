@@ -13,7 +13,7 @@ from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, JSONLike, PayloadRef, decode, to_time
 from tallystick._model.log import Revision
 from tallystick.errors import Corrupt
-from tallystick.runs.large_results import payload_reference
+from tallystick.runs.serialization.large_results import payload_reference
 from tallystick.v1 import step_pb2
 
 ERROR_BYTES: Final = 16 * 1024

@@ -26,7 +26,7 @@ from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
-from tallystick.runs.large_results import LargeResults
+from tallystick.runs.serialization.large_results import LargeResults
 from tallystick.runs.state import KeptState
 from tallystick.runs.step_values import Step, StepError, StepStatus, step_of
 from tallystick.v1 import common_pb2, step_pb2

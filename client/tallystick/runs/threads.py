@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 from tallystick._util.caller_thread import running_loop
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs.lanes import LANE, Lane
+from tallystick.runs.call_identity.lanes import LANE, Lane
 from tallystick.runs.scope import CURRENT
 
 _BLOCKS_LOOP: Final = (

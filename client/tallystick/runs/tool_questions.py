@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.identity import ASK
+from tallystick.runs.call_identity.identity import ASK
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.questions import ID_CHARS
 from tallystick.runs.scope import Scope

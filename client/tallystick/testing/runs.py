@@ -28,7 +28,6 @@ from tallystick.leases.write_epoch import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
 from tallystick.runs.call import Call
-from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.limits.limit_block import LimitBlock
 from tallystick.runs.log import Change, Effect, StoredStep
 from tallystick.runs.questions import Question, check_answer, schema_of
@@ -36,6 +35,7 @@ from tallystick.runs.replay import Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.serialization.arguments_and_results import reader, sent_shape
 from tallystick.runs.step_function import StepFunction, check_not_generator, is_async
 from tallystick.runs.threads import RunExecutor
 from tallystick.workflows.decorator import Workflow, arrives_unchanged

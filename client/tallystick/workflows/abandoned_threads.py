@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, Reason
 from tallystick.runs.call import Call
-from tallystick.runs.labels import is_of_program, is_write
+from tallystick.runs.call_identity.labels import is_of_program, is_write
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import Scope

@@ -3,7 +3,7 @@
 `{"args": [...], "kwargs": {...}}` identifies the run. Two more keys may be stored with it, which workers before 0.4.0
 ignore. Both are objects whose keys are the position of an argument, or `=` and its name:
 
-    shapes   the shapes of the arguments, as JSON text, so that they add no nesting (`runs/shapes.py`)
+    shapes   the shapes of the arguments, as JSON text, so that they add no nesting (`runs/serialization/shapes.py`)
     inputs   the arguments that came over HTTP or from the command line, each with its `Input.text`
 
 So may `trace`, which has the W3C `traceparent` and `tracestate` of the span in which the run was started.
@@ -21,10 +21,10 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.serialize import check_no_masked_secret, sent_json, to_json
 from tallystick._model.shaped import Shaped
-from tallystick.runs.former_calls import Values, former_runs, has_classes
-from tallystick.runs.json_conversion import Types, sent_shape
-from tallystick.runs.lookalikes import marks_of
-from tallystick.runs.shapes import class_names
+from tallystick.runs.call_identity.former_calls import Values, former_runs, has_classes
+from tallystick.runs.serialization.arguments_and_results import Types, sent_shape
+from tallystick.runs.serialization.lookalikes import marks_of
+from tallystick.runs.serialization.shapes import class_names
 
 TRACE: Final = "trace"
 

@@ -11,13 +11,13 @@ from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import ASK, EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP, call_name
+from tallystick.runs.call_identity.swappable_calls import is_known_by_order, swap_problem, warn_of_swap
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.identity import ASK, EDIT_CONTEXT, LIMIT, READ_CONTEXT, RECEIVE, SLEEP, call_name
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.races.contestants import contestants_in, contestants_of
 from tallystick.runs.races.first import FIRST
 from tallystick.runs.scope import write_notes_beside
-from tallystick.runs.swappable_calls import is_known_by_order, swap_problem, warn_of_swap
 from tallystick.runs.threads import POOL_TASK
 from tallystick.workflows.code import Code
 

@@ -25,7 +25,7 @@ from tallystick._model.digests import digest_of
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
-from tallystick.runs.identity import CHILD, EDIT_CONTEXT
+from tallystick.runs.call_identity.identity import CHILD, EDIT_CONTEXT
 from tallystick.runs.notes import CANCELLED, Note
 from tallystick.runs.races.loose_ends import warn_of_skipped_cleanup
 from tallystick.runs.retries.failures import cancels_of_task

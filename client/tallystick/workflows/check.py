@@ -21,12 +21,12 @@ from tallystick._model.json import decode
 from tallystick.errors import Denied, Invalid, NotFound, Reason
 from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import CHILD, LIMIT, ONCE
 from tallystick.runs.divergence import Difference
-from tallystick.runs.identity import CHILD, LIMIT, ONCE
+from tallystick.runs.errors.tracebacks import described
 from tallystick.runs.log import AgentLog, StoredStep
 from tallystick.runs.rest import UNSEEN_S
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.tracebacks import described
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.chains import continued_by
 from tallystick.workflows.code import suspended

@@ -20,7 +20,7 @@ from tallystick._model.digests import digest_of
 from tallystick._util.lazy import lazy
 from tallystick._util.task_cancels import cancels_of
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs import lanes
+from tallystick.runs.call_identity import lanes
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.forks import EndingForks
 from tallystick.runs.limits.spare_threads import spare_threads

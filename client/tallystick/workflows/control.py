@@ -14,10 +14,10 @@ from tallystick._util.lazy import lazy
 from tallystick._util.task_cancels import clear_cancels
 from tallystick.errors import QuotaExceeded, Reason, Unavailable, Undecided
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import LIMIT, WAITS
+from tallystick.runs.call_identity.labels import is_of_program
+from tallystick.runs.call_identity.lanes import count_call
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.identity import LIMIT, WAITS
-from tallystick.runs.labels import is_of_program
-from tallystick.runs.lanes import count_call
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.previews import with_stored_path
 from tallystick.runs.retries.failed_calls import may_undo

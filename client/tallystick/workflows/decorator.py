@@ -19,7 +19,7 @@ from tallystick._util.lazy_imports import names_in
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import CURRENT
-from tallystick.runs.json_conversion import Types, held_if_old
+from tallystick.runs.serialization.arguments_and_results import Types, held_if_old
 from tallystick.runs.step_function import is_async, is_generator
 from tallystick.workflows.arguments import Arguments, Input, read_arguments
 from tallystick.workflows.budgets import budget_text

@@ -34,8 +34,10 @@ from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking, WaitForAnswer
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import NAMED_STEP, NOTE
 from tallystick.runs.divergence import Difference
-from tallystick.runs.identity import NAMED_STEP, NOTE
+from tallystick.runs.errors.stored_errors import stored_error
+from tallystick.runs.errors.tracebacks import stored_traceback
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import AGAIN, DIVERGED, VERSION
@@ -49,8 +51,6 @@ from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run, recorded
 from tallystick.runs.scope import CURRENT, WAKE_ITERATIONS, Scope
 from tallystick.runs.step_function import Unfreezing
-from tallystick.runs.stored_errors import stored_error
-from tallystick.runs.tracebacks import stored_traceback
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.budgets import budget_warnings

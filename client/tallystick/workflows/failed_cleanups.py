@@ -8,7 +8,7 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
-from tallystick.runs.identity import function_in
+from tallystick.runs.call_identity.identity import function_in
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.retries.failures import replaces_cancel
 from tallystick.runs.retry import mark_final

@@ -20,15 +20,15 @@ from tallystick._model.shaped import with_shape, without_shape
 from tallystick._util.must_await import must_await
 from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Compacted, Conflict, Denied, Invalid, Reason, Refused, TallystickError
+from tallystick.runs.call_identity.former_calls import Values
+from tallystick.runs.call_identity.identity import RESULT
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.former_calls import Values
-from tallystick.runs.identity import RESULT
-from tallystick.runs.json_conversion import Types, sent_shape
-from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.refusals import refuse
 from tallystick.runs.run import recorded
 from tallystick.runs.scope import CURRENT
+from tallystick.runs.serialization.arguments_and_results import Types, sent_shape
+from tallystick.runs.serialization.large_results import payload_reference
 from tallystick.v1 import common_pb2, permit_pb2, workflow_pb2
 from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.budgets import budget_warnings

@@ -10,7 +10,7 @@ from msgspec import Struct, field
 
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import QuotaExceeded, Reason
-from tallystick.runs.identity import function_in
+from tallystick.runs.call_identity.identity import function_in
 from tallystick.runs.scope import Scope
 from tallystick.v1.workflow_pb2 import RunInfo
 from tallystick.workflows.delays import Delays

@@ -10,7 +10,7 @@ from contextlib import aclosing, suppress
 from typing import Any
 
 from tallystick.errors import Denied, NotFound
-from tallystick.runs.lookalikes import has_lookalikes, lookalike_run, other_class
+from tallystick.runs.serialization.lookalikes import has_lookalikes, lookalike_run, other_class
 from tallystick.workflows.arguments import Arguments, classes_of
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.store import WorkflowStore

@@ -20,8 +20,8 @@ from weakref import WeakSet
 from tallystick._connection.calls import REFUSE_WRITE, SANDBOX, Sandbox
 from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._util.context_variables import setting
+from tallystick.runs.call_identity.lanes import InLane
 from tallystick.runs.current import CURRENT
-from tallystick.runs.lanes import InLane
 from tallystick.runs.races.contestants import contestants_around
 from tallystick.runs.threads import AwaitedThread
 

@@ -14,8 +14,8 @@ import orjson
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Denied, Invalid, QuotaExceeded, Reason, Refused, StaleOwner, TallystickError
-from tallystick.runs.large_results import find_payloads
 from tallystick.runs.log import DeferredBegin
+from tallystick.runs.serialization.large_results import find_payloads
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
 

@@ -12,7 +12,7 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
-from tallystick.runs.identity import CHILD
+from tallystick.runs.call_identity.identity import CHILD
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.replay import Replay
 from tallystick.v1 import workflow_pb2

@@ -18,11 +18,11 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped, without_shape
 from tallystick.errors import Conflict, Invalid, Reason, Refused
-from tallystick.runs.identity import NOTE, RESULT, RESULTS, call_digest
-from tallystick.runs.large_results import looks_like_reference
+from tallystick.runs.call_identity.identity import NOTE, RESULT, RESULTS, call_digest
 from tallystick.runs.notes import COLLECTED, FAILURE
 from tallystick.runs.run import on_loop
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.serialization.large_results import looks_like_reference
 from tallystick.v1.workflow_pb2 import RUN_STATUS_DONE, RunInfo, RunName
 from tallystick.workflows.code import retrieve
 from tallystick.workflows.control import RUN_CALLS

@@ -8,9 +8,9 @@ from typing import Any, Final, Protocol
 
 from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode, warn
+from tallystick.runs.call_identity.identity import RESULT
+from tallystick.runs.call_identity.labels import is_write
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.identity import RESULT
-from tallystick.runs.labels import is_write
 from tallystick.runs.notes import FAILURE, Note
 from tallystick.runs.retries.failed_calls import FALLBACK_WARNING, cuts_behind, fallback_among
 from tallystick.runs.retries.failures import STEP_AFTER, Failure

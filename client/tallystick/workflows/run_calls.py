@@ -15,16 +15,16 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.log import Consistency
 from tallystick.errors import Corrupt, Invalid, NotFound, Reason
+from tallystick.runs.call_identity.identity import ASK, NOTE, ONCE, WAITS, call_parts, name_again
+from tallystick.runs.call_identity.labels import APPROVAL, OF_ADAPTERS, is_of_client
+from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.details import Delta, Details, GraphCall, details_in, unpack
+from tallystick.runs.errors.stored_errors import stored_error_text
 from tallystick.runs.history import RunHistory, StoredCall
-from tallystick.runs.identity import ASK, NOTE, ONCE, WAITS, call_parts, name_again
-from tallystick.runs.labels import APPROVAL, OF_ADAPTERS, is_of_client
 from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import FAILURE, VERSION, Note
-from tallystick.runs.origin import Origin
 from tallystick.runs.steps import PAGE, name_before
-from tallystick.runs.stored_errors import stored_error_text
 from tallystick.v1 import step_pb2
 from tallystick.workflows.values import steps_name
 

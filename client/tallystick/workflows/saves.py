@@ -6,7 +6,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.log import Snapshot
-from tallystick.runs.identity import call_parts
+from tallystick.runs.call_identity.identity import call_parts
 from tallystick.runs.notes import UPCAST
 from tallystick.runs.replay import Replay
 

@@ -15,8 +15,8 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode, warn
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.lanes import LANE, Lane
 from tallystick.runs.current import FRAMEWORK_LOOPS
-from tallystick.runs.lanes import LANE, Lane
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import Scope
 from tallystick.workflows.values import Cancelled

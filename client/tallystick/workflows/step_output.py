@@ -14,7 +14,7 @@ from tallystick._model.serialize import to_json
 from tallystick._util.lazy import lazy
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.call import Call
-from tallystick.runs.identity import function_in
+from tallystick.runs.call_identity.identity import function_in
 from tallystick.runs.log import AgentLog
 from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import Scope

@@ -29,17 +29,17 @@ from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused
 from tallystick.payloads.payloads import Payloads
-from tallystick.runs.identity import NOTE
-from tallystick.runs.large_results import LargeResults
-from tallystick.runs.lookalikes import replaced_marks
+from tallystick.runs.call_identity.identity import NOTE
+from tallystick.runs.errors.stored_errors import rebuilt_error, size_warning, stored_error_text
 from tallystick.runs.notes import DIVERGED, VERSION
 from tallystick.runs.questions import Questions
 from tallystick.runs.refusals import refusal
 from tallystick.runs.retries.failures import call_after
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import CURRENT
+from tallystick.runs.serialization.large_results import LargeResults
+from tallystick.runs.serialization.lookalikes import replaced_marks
 from tallystick.runs.step_values import Step
-from tallystick.runs.stored_errors import rebuilt_error, size_warning, stored_error_text
 from tallystick.runs.unsaved_turns import turn_warnings
 from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2

@@ -17,7 +17,7 @@ from tallystick._model.serialize import to_json
 from tallystick._model.value_digest import value_digest
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, NotFound, Reason
-from tallystick.runs.identity import WAIT_FOR
+from tallystick.runs.call_identity.identity import WAIT_FOR
 from tallystick.runs.notes import EXISTED
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retry import mark_final

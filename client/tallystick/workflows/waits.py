@@ -19,7 +19,7 @@ from tallystick._warnings import WarningCode
 from tallystick.errors import NotFound
 from tallystick.leases.worker_lease import ClaimedLease
 from tallystick.runs.call import Call
-from tallystick.runs.identity import NOTE, RECEIVE, SLEEP, call_name
+from tallystick.runs.call_identity.identity import NOTE, RECEIVE, SLEEP, call_name
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import ASKED, UNSEEN, WAIT
 from tallystick.runs.questions import CheckType, Question, Questions, id_in_use, why_unfit

@@ -15,9 +15,9 @@ from msgspec import Struct, field
 
 from tallystick import JSON, Client, RunCall, RunInfo, RunStatus
 from tallystick._model.json import decode
-from tallystick.runs.large_results import payload_reference
-from tallystick.runs.stored_errors import stored_error_text
-from tallystick.runs.tracebacks import shown_traceback
+from tallystick.runs.errors.stored_errors import stored_error_text
+from tallystick.runs.errors.tracebacks import shown_traceback
+from tallystick.runs.serialization.large_results import payload_reference
 from tallystick.secrets.escaping import as_written
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore

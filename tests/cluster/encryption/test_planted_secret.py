@@ -12,7 +12,7 @@ import pytest
 
 from tallystick import RetentionPolicy, TallystickError, emit, ops, workflow
 from tallystick._common.encryption.keys import parse_key
-from tallystick.runs.large_results import INLINE_BYTES
+from tallystick.runs.serialization.large_results import INLINE_BYTES
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually
 from tallystick_node.storage.encryption.folder import find_keyring

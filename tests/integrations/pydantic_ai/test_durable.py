@@ -29,7 +29,7 @@ from pydantic_ai.usage import RequestUsage
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickConversationStore, TallystickDurability
-from tallystick.runs import own_objects
+from tallystick.runs.serialization import own_objects
 from tests.integrations import durable_scenario as scenario
 from tests.integrations.approved_defaults import ApprovedDefaults
 from tests.integrations.deployed_questions import DeployedQuestions

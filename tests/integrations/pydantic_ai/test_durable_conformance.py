@@ -7,7 +7,7 @@ from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 import tallystick
 from tallystick.integrations.pydantic_ai import TallystickDurability
-from tallystick.runs.identity import function_in
+from tallystick.runs.call_identity.identity import function_in
 
 
 class CrashError(BaseException):

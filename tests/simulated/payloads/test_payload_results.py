@@ -23,7 +23,7 @@ from tallystick import (
     StepStatus,
     ops,
 )
-from tallystick.runs import large_results
+from tallystick.runs.serialization import large_results
 from tallystick.testing import SimCluster
 
 LARGE = {"text": "x" * large_results.INLINE_BYTES}

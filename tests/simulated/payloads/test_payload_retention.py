@@ -6,7 +6,7 @@ import pytest
 
 from tallystick import Agent, Client, NotFound, PayloadRef, RetentionPolicy, ops
 from tallystick.history import beginning
-from tallystick.runs import large_results
+from tallystick.runs.serialization import large_results
 from tallystick.testing import SimCluster
 
 GRACE_S = 8.0

@@ -9,8 +9,8 @@ import pytest
 
 import tallystick
 from tallystick import Agent, Client, NotFound, RetentionPolicy, ops
-from tallystick.runs.identity import call_name, ended_name, run_identity, run_name
-from tallystick.runs.large_results import INLINE_BYTES
+from tallystick.runs.call_identity.identity import call_name, ended_name, run_identity, run_name
+from tallystick.runs.serialization.large_results import INLINE_BYTES
 from tallystick.testing import SimCluster
 from tallystick.v1 import step_pb2
 from tallystick_node.storage.sqlite import SqliteConnection

@@ -9,7 +9,7 @@ import pytest
 
 import tallystick
 from tallystick import Compacted, NotFound, Reason, RetentionPolicy, RunCancelled, ops
-from tallystick.runs.large_results import INLINE_BYTES
+from tallystick.runs.serialization.large_results import INLINE_BYTES
 from tallystick_node.config.values import ArchiveSetting
 from tests.simulated.harness.removal import GRACE_S, events, kinds, names, play, refused, seqs, tables_with
 from tests.simulated.removal.test_erase import SECRET, nodes_with, payload_ids, without_secure_delete

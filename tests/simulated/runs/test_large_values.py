@@ -10,8 +10,9 @@ import pytest
 
 import tallystick
 from tallystick import JSON, Agent, Client, Invalid, PayloadRef, ops
-from tallystick.runs import recorded_arguments, step_function
-from tallystick.runs.recorded_arguments import CALL
+from tallystick.runs import step_function
+from tallystick.runs.call_identity import recorded_arguments
+from tallystick.runs.call_identity.recorded_arguments import CALL
 from tallystick.testing import SimCluster
 from tests.support.beside_runs import beside_run
 

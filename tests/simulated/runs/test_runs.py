@@ -13,7 +13,7 @@ import tallystick
 from tallystick import Agent, Client, StaleOwner, StepStatus, ops
 from tallystick.runs import step_function
 from tallystick.runs.agent_step import NOT_BEGUN
-from tallystick.runs.recorded_arguments import CALL
+from tallystick.runs.call_identity.recorded_arguments import CALL
 from tallystick.testing import SimCluster
 from tests.support.beside_runs import beside_run
 

@@ -12,7 +12,7 @@ import pytest
 
 from tallystick import Agent, Conflict, Happened, Invalid, NotFound, Reason, StaleOwner, Step, StepStatus, ops
 from tallystick._model.json import JSON
-from tallystick.runs import large_results
+from tallystick.runs.serialization import large_results
 from tallystick.steps import StepError
 from tallystick.testing import SimCluster
 

@@ -7,7 +7,7 @@ import pytest
 
 import tallystick
 from tallystick._model.json import dumps
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.errors.stored_errors import rebuilt_error, stored_error
 from tallystick.secrets import Env
 from tests.simulated.workflows.harness import happened, note, simulated
 

@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 import pytest
 
 import tallystick
-from tallystick.runs.json_conversion import to_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.serialization.arguments_and_results import to_json
 from tallystick.workflows.waits import Waits
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 

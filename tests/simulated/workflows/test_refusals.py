@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 import tallystick
 from tallystick import Invalid
-from tallystick.runs.origin import Origin
+from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.scope import CURRENT
 from tests.simulated.workflows.harness import happened, note, simulated

@@ -18,8 +18,8 @@ import tallystick
 from tallystick import Invalid, ops
 from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped
-from tallystick.runs.json_conversion import reader, sent_shape
 from tallystick.runs.previews import error_line
+from tallystick.runs.serialization.arguments_and_results import reader, sent_shape
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.json_input import read_argument
 from tests.simulated.workflows.harness import happened, has_status, simulated

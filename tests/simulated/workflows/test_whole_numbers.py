@@ -6,7 +6,7 @@ import dataclasses
 import pytest
 
 import tallystick
-from tallystick.runs import json_conversion
+from tallystick.runs.serialization import arguments_and_results as json_conversion
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pydantic
 
 import tallystick
-from tallystick.runs.identity import STEP_LABELS
+from tallystick.runs.call_identity.identity import STEP_LABELS
 from tests.simulated.workflows.harness import happened, note
 
 world = SimpleNamespace(is_deployed=False, keys=set())

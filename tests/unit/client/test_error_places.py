@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from tallystick.runs.tracebacks import described
+from tallystick.runs.errors.tracebacks import described
 
 
 def test_a_check_names_the_line_of_the_program_rather_than_that_of_a_library():

@@ -20,9 +20,9 @@ from tallystick._model.outline import OUTLINED_VALUES, SCALARS, is_handle, is_re
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.current import CURRENT
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.own_objects import attributes, is_of_library
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.serialization.own_objects import attributes, is_of_library
 from tallystick.workflows.execution import execution_of
 
 _CHANGED_CONTEXT: Final = "tallystick_changed_context"

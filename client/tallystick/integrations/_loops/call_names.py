@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import cast
 
 from tallystick._model.json import JSON
+from tallystick.runs.call_identity.identity import call_digest, call_name
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.scope import Scope
 
 

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.context_variables import setting
-from tallystick.runs.identity import call_name
+from tallystick.runs.call_identity.identity import call_name
 from tallystick.runs.notes import BEGUN, WINNER, Note
 from tallystick.runs.races.contestants import contestants_in
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Denied, Invalid, QuotaExceeded, Reason, Refused
-from tallystick.runs.http_errors import is_transient
+from tallystick.runs.errors.http_errors import is_transient
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import execution_of
 

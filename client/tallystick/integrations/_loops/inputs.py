@@ -23,13 +23,13 @@ from tallystick._model.outline import SCALARS, outline
 from tallystick.integrations._loops.agent_context import package_of, snapshot
 from tallystick.integrations._loops.call_names import first_call_name
 from tallystick.integrations._loops.tool_variables import variables_of
+from tallystick.runs.call_identity.identity import TURN_KEY, stored_label
+from tallystick.runs.call_identity.origin import argument_digests
 from tallystick.runs.history import StoredCall
-from tallystick.runs.identity import TURN_KEY, stored_label
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.origin import argument_digests
-from tallystick.runs.own_objects import names_in
 from tallystick.runs.races.contestants import Contestant
 from tallystick.runs.scope import Scope
+from tallystick.runs.serialization.own_objects import names_in
 
 _NAME_BYTES: Final = 20
 """The name of a tool's variable is shortened to this, so that the record of a call has space for several."""

@@ -19,9 +19,9 @@ from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode
 from tallystick.errors import NotFound
 from tallystick.integrations._loops.ends import LoopEnd
+from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN
-from tallystick.runs.origin import Origin
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of
 from tallystick.runs.scope import Scope, outside_runs, write_notes_beside

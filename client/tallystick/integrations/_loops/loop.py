@@ -47,11 +47,11 @@ from tallystick.integrations._loops.tool_calls import ToolCalls
 from tallystick.integrations._loops.tool_checks import call_checked
 from tallystick.integrations._loops.tool_portal import ToolPortal
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import call_key, call_name, call_parts
+from tallystick.runs.call_identity.labels import APPROVAL
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.history import StoredCall
-from tallystick.runs.identity import call_key, call_name, call_parts
-from tallystick.runs.labels import APPROVAL
 from tallystick.runs.notes import BEGUN, FAILURE, Notes
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import preview_of

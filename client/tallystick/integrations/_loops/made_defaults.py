@@ -24,7 +24,7 @@ from tallystick.integrations._loops.approved_defaults import Schema, omits_marke
 from tallystick.integrations._loops.loop import Loop, model_output_digest
 from tallystick.runs.notes import DEFAULTS, DIVERGED
 from tallystick.runs.scope import Scope
-from tallystick.runs.shapes import class_with_renamed_field, marked_like
+from tallystick.runs.serialization.shapes import class_with_renamed_field, marked_like
 
 _EMPTY_FACTORIES: Final = (list, dict, set, tuple)
 _ENVELOPES: Final = ({"result"}, {"data", "kind"}, {"response"})

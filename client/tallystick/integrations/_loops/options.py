@@ -14,7 +14,7 @@ from tallystick._util.context_variables import setting
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT, OWN_COUNTS
-from tallystick.runs.http_errors import is_rejection
+from tallystick.runs.errors.http_errors import is_rejection
 from tallystick.runs.limits.step_limit import StepLimit
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import Backoff, RetryOn, RetryPolicy

@@ -9,10 +9,10 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, TallystickError
 from tallystick.integrations._loops.tool_calls import ToolCalls
-from tallystick.runs.labels import APPROVAL
+from tallystick.runs.call_identity.labels import APPROVAL
+from tallystick.runs.errors.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.workflows.execution import execution_of
 
 

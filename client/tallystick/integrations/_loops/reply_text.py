@@ -7,7 +7,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.integrations._loops.call_names import first_call_name, place_digest
 from tallystick.integrations._loops.loop import Loop
-from tallystick.runs.identity import call_name
+from tallystick.runs.call_identity.identity import call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of

@@ -12,8 +12,8 @@ from tallystick.errors import Invalid, Reason
 from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
 from tallystick.integrations._loops.moved_keys import check_first_key, check_own_key
 from tallystick.integrations._loops.tool_variables import ToolVariables, check_skipped_tool
+from tallystick.runs.call_identity.identity import ASK, EVENT_WAITS
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import ASK, EVENT_WAITS
 from tallystick.runs.refusals import refusal as new_refusal
 from tallystick.runs.scope import Action, Scope
 from tallystick.runs.step_clock import StepClock

@@ -23,9 +23,9 @@ from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
 from tallystick.integrations.langgraph.round_trips import changed_field, nested_values
 from tallystick.integrations.langgraph.values import Value
-from tallystick.runs.lookalikes import ADD_FIELD
-from tallystick.runs.losses import Loss
-from tallystick.runs.shapes import class_with_renamed_field, lost_objects, named_shape
+from tallystick.runs.serialization.lookalikes import ADD_FIELD
+from tallystick.runs.serialization.losses import Loss
+from tallystick.runs.serialization.shapes import class_with_renamed_field, lost_objects, named_shape
 
 type Name = tuple[str, str]
 """The module and the name of a class, as the serializer stores them."""

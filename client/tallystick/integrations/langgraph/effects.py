@@ -36,8 +36,8 @@ from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.nested_effects import locked, repeat_error
 from tallystick.integrations.langgraph.saver import SaverParts, TallystickSaver, parts_of
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
+from tallystick.runs.call_identity.identity import ONCE
 from tallystick.runs.current import CURRENT, IN_ADAPTER
-from tallystick.runs.identity import ONCE
 from tallystick.runs.lasting import unwatched
 from tallystick.runs.refusals import refusal
 

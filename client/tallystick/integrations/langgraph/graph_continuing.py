@@ -24,7 +24,7 @@ from tallystick.integrations.langgraph.graph_shape import (
     due_nodes,
     obstacle,
 )
-from tallystick.runs.identity import ASK
+from tallystick.runs.call_identity.identity import ASK
 from tallystick.runs.notes import BEGUN, Notes
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import Execution

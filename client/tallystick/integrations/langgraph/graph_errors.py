@@ -19,12 +19,12 @@ from tallystick._warnings import WarningCode
 from tallystick.errors import TallystickError
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.origin import Origin
+from tallystick.runs.errors.stored_errors import stored_error
 from tallystick.runs.notes import BEGUN, FAILURE, Note
-from tallystick.runs.origin import Origin
 from tallystick.runs.retries.failed_calls import remembered_error
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Caller, Scope
-from tallystick.runs.stored_errors import stored_error
 
 
 class StoredErrors:

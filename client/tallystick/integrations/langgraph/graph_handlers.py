@@ -19,10 +19,10 @@ from tallystick.integrations._loops.moved_keys import refuse_until_retry
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT
+from tallystick.runs.errors.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.retries.failed_calls import remembered_error
 from tallystick.runs.run import Run
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
 
 _LOSES_HANDLERS: Final = not is_at_least("langgraph", "1.3")
 

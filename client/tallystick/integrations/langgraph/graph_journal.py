@@ -21,11 +21,11 @@ from tallystick.errors import Invalid
 from tallystick.integrations._loops.moved_keys import began_with_own_key, check_own_key
 from tallystick.integrations.langgraph.graph_parts import Entry, Part
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import ASK, ONCE, STEP, call_name, call_parts
+from tallystick.runs.call_identity.labels import is_write
+from tallystick.runs.call_identity.origin import Origin, arguments_text
 from tallystick.runs.history import StoredCall
-from tallystick.runs.identity import ASK, ONCE, STEP, call_name, call_parts
-from tallystick.runs.labels import is_write
 from tallystick.runs.notes import BEGUN, OPENED
-from tallystick.runs.origin import Origin, arguments_text
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Action, Caller, Scope, outside_runs
 

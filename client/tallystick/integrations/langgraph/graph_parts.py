@@ -14,7 +14,7 @@ from tallystick.errors import Invalid, Reason, Refused
 from tallystick.integrations._loops.cut_calls import PartialUsage
 from tallystick.integrations._loops.errors import is_cancelled
 from tallystick.runs.call import Call
-from tallystick.runs.identity import call_digest, call_name
+from tallystick.runs.call_identity.identity import call_digest, call_name
 from tallystick.runs.refusals import refusal
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope

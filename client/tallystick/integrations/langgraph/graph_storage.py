@@ -11,7 +11,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid, Reason
 from tallystick.integrations.langgraph.graph_parts import Part
-from tallystick.runs.identity import WAITS
+from tallystick.runs.call_identity.identity import WAITS
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.run import Run
 from tallystick.runs.scope import Action

@@ -82,8 +82,8 @@ from tallystick.integrations.langgraph.graph_subgraphs import (
 )
 from tallystick.integrations.langgraph.graph_text import GraphText
 from tallystick.integrations.langgraph.graph_timeouts import FailingStarts, LateModelError, Timeouts
+from tallystick.runs.call_identity.identity import call_digest, call_name
 from tallystick.runs.current import CURRENT
-from tallystick.runs.identity import call_digest, call_name
 from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.pitfalls import warn_once

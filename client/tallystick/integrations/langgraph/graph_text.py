@@ -20,7 +20,7 @@ from tallystick._model.digests import digest_of
 from tallystick.integrations._loops.loop import Loop
 from tallystick.integrations._loops.reply_text import replace_texts
 from tallystick.integrations.langgraph.graph_checks import GUARDRAILS, MODEL, unchecked_reply
-from tallystick.runs.identity import call_name, call_parts, function_in
+from tallystick.runs.call_identity.identity import call_name, call_parts, function_in
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of

@@ -19,7 +19,7 @@ from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.integrations.langgraph.graph_shape import DEFAULT_NAME
 from tallystick.integrations.langgraph.saver import Graph, TallystickSaver, parts_of
-from tallystick.runs.identity import once_name
+from tallystick.runs.call_identity.identity import once_name
 from tallystick.runs.log import returning
 from tallystick.runs.refusals import refuse
 from tallystick.runs.scope import Scope, outside_runs

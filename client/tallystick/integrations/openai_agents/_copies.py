@@ -54,12 +54,12 @@ from tallystick.integrations.openai_agents._prices import check_listed, listed_d
 from tallystick.integrations.openai_agents._refusals import check_agent, check_tool
 from tallystick.integrations.openai_agents._requests import Request, as_given, may_have_acted, with_timeout_in_step
 from tallystick.runs.current import CURRENT
-from tallystick.runs.http_errors import TRANSIENT_EVENTS, is_transient
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.errors.http_errors import TRANSIENT_EVENTS, is_transient
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_final, mark_futile
 from tallystick.runs.scope import Scope
+from tallystick.runs.serialization.arguments_and_results import Types
 from tallystick.runs.step_function import InTrial
 from tallystick.workflows.values import Suspended
 

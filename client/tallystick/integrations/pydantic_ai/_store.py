@@ -51,7 +51,7 @@ from tallystick.integrations.pydantic_ai._inserted_turns import (
 )
 from tallystick.integrations.pydantic_ai._late_turns import save_late
 from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, ON_SAVE, warning_if_unsaved, withdraw_finished
-from tallystick.runs.identity import call_digest
+from tallystick.runs.call_identity.identity import call_digest
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
 
 # Of a list, since a dataclass takes no configuration. Bytes are treated as in Pydantic AI's messages.

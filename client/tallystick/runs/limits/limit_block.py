@@ -18,7 +18,7 @@ from tallystick._model.limit import Limit, checked_key, checked_units
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
-from tallystick.runs.identity import LIMIT, call_digest
+from tallystick.runs.call_identity.identity import LIMIT, call_digest
 from tallystick.runs.scope import CURRENT, Caller, outside_runs
 from tallystick.runs.threads import POOL_TASK
 

@@ -14,8 +14,8 @@ from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
-from tallystick.runs.identity import LIMIT, READS, SLEEP, WAITS
-from tallystick.runs.labels import is_of_program
+from tallystick.runs.call_identity.identity import LIMIT, READS, SLEEP, WAITS
+from tallystick.runs.call_identity.labels import is_of_program
 
 if TYPE_CHECKING:
     from tallystick.runs.limits.permits import Permit

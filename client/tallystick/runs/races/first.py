@@ -13,8 +13,8 @@ from typing import Any, Final, cast
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
+from tallystick.runs.call_identity.identity import call_digest, call_key, call_name
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.identity import call_digest, call_key, call_name
 from tallystick.runs.notes import WINNER
 from tallystick.runs.races.contestants import Contestant, contestants_around, contestants_in
 from tallystick.runs.scope import CURRENT, Scope, outside_runs

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode, warn
+from tallystick.runs.call_identity.identity import ASK, IN_LOOP
 from tallystick.runs.dry_runs import is_dry_run
-from tallystick.runs.identity import ASK, IN_LOOP
 from tallystick.runs.notes import BEGUN, CANCELLED, DIVERGED, Notes
 
 if TYPE_CHECKING:

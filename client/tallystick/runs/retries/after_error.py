@@ -24,7 +24,7 @@ from weakref import WeakSet
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
-from tallystick.runs.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
+from tallystick.runs.call_identity.identity import EDIT_CONTEXT, READS, SLEEP, call_digest, call_name, call_parts
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 from tallystick.runs.retries.skipped_work import SkippedWork, id_of, is_only_counted
 from tallystick.runs.scope import Scope

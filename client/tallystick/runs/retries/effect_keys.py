@@ -20,7 +20,7 @@ from tallystick._model.divergence import Divergence
 from tallystick._model.log import Consistency
 from tallystick.errors import NotFound
 from tallystick.runs.call import Call
-from tallystick.runs.identity import IN_LOOP, call_digest, call_name
+from tallystick.runs.call_identity.identity import IN_LOOP, call_digest, call_name
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.retries.failures import call_after

@@ -14,16 +14,10 @@ from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.call import Call
-from tallystick.runs.identity import CHILD, function_in
-from tallystick.runs.lanes import LANE
-from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
-from tallystick.runs.origin import OWN_ERROR, STORED_ERROR
-from tallystick.runs.refusals import refuse
-from tallystick.runs.retries.failures import FALLBACK_IN, Failure, call_after, is_timeout, only_wraps
-from tallystick.runs.retry import mark_final
-from tallystick.runs.scope import Caller, Scope
-from tallystick.runs.step_function import EFFECTS
-from tallystick.runs.stored_errors import (
+from tallystick.runs.call_identity.identity import CHILD, function_in
+from tallystick.runs.call_identity.lanes import LANE
+from tallystick.runs.call_identity.origin import OWN_ERROR, STORED_ERROR
+from tallystick.runs.errors.stored_errors import (
     add_local_bases,
     class_warning,
     marker_warning,
@@ -31,6 +25,12 @@ from tallystick.runs.stored_errors import (
     size_warning,
     stored_error,
 )
+from tallystick.runs.notes import BEGUN, FAILURE, WAIT, Note
+from tallystick.runs.refusals import refuse
+from tallystick.runs.retries.failures import FALLBACK_IN, Failure, call_after, is_timeout, only_wraps
+from tallystick.runs.retry import mark_final
+from tallystick.runs.scope import Caller, Scope
+from tallystick.runs.step_function import EFFECTS
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run

@@ -26,7 +26,7 @@ from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick._model.json import JSON
 from tallystick._util.task_cancels import cancels_of
 from tallystick.errors import TallystickError
-from tallystick.runs.identity import STEP
+from tallystick.runs.call_identity.identity import STEP
 from tallystick.runs.notes import Note
 
 if TYPE_CHECKING:

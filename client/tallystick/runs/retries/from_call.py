@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import ASK, IN_LOOP, call_name, call_parts, name_again, stored_label
+from tallystick.runs.call_identity.labels import APPROVAL, OF_ADAPTERS, OVERWRITES
+from tallystick.runs.call_identity.matching import may_be_for_same_item
 from tallystick.runs.decisions import Decision
 from tallystick.runs.divergence import Difference
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
-from tallystick.runs.identity import ASK, IN_LOOP, call_name, call_parts, name_again, stored_label
-from tallystick.runs.labels import APPROVAL, OF_ADAPTERS, OVERWRITES
 from tallystick.runs.lasting import origin_at
-from tallystick.runs.matching import may_be_for_same_item
 from tallystick.runs.notes import AGAIN
 
 if TYPE_CHECKING:

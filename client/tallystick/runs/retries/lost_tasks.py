@@ -13,8 +13,8 @@ from typing import Final, NamedTuple, cast
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import IN_LOOP
 from tallystick.runs.history import RunHistory, StoredCall
-from tallystick.runs.identity import IN_LOOP
 from tallystick.runs.notes import CLAIM, Notes
 from tallystick.runs.scope import Scope
 

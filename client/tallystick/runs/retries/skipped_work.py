@@ -22,9 +22,9 @@ from msgspec import Struct, field
 
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
+from tallystick.runs.call_identity.identity import LIMIT, READS, SLEEP, call_name, call_parts
+from tallystick.runs.call_identity.labels import OF_ADAPTERS
 from tallystick.runs.history import StoredCall
-from tallystick.runs.identity import LIMIT, READS, SLEEP, call_name, call_parts
-from tallystick.runs.labels import OF_ADAPTERS
 from tallystick.runs.notes import AFTER_ERROR, Note, Notes
 
 if TYPE_CHECKING:

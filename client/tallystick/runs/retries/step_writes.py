@@ -26,9 +26,9 @@ from tallystick.errors import Compacted, Invalid
 from tallystick.history.agent_like import AgentLike
 from tallystick.history.diff import same
 from tallystick.runs.current import CURRENT, IN_ADAPTER, IN_NAMED_STEP
-from tallystick.runs.json_conversion import from_json
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope
+from tallystick.runs.serialization.arguments_and_results import from_json
 
 _NOTED_WRITES: Final = 10_000
 """A failed attempt notes this many of its writes. Later ones have only their keys."""

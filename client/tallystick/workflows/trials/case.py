@@ -18,7 +18,7 @@ from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.log import Operation, OperationKind
 from tallystick._model.shaped import Shaped, with_stored_shape
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.identity import call_parts
+from tallystick.runs.call_identity.identity import call_parts
 from tallystick.workflows.run_calls import RunCall
 
 FORMAT: Final = 1

@@ -29,19 +29,19 @@ from tallystick._util.lazy import lazy
 from tallystick.causality.read_tracker import ReadTracker
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import ASK, CHILD, ONCE, SLEEP, stored_label
+from tallystick.runs.call_identity.labels import ADDRESSED
+from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.current import CURRENT, FRAMEWORK_LOOPS
 from tallystick.runs.details import Recorder, without_access
 from tallystick.runs.divergence import Difference
-from tallystick.runs.identity import ASK, CHILD, ONCE, SLEEP, stored_label
-from tallystick.runs.labels import ADDRESSED
+from tallystick.runs.errors.stored_errors import stored_error, stored_error_text
 from tallystick.runs.log import AgentLog, StoredStep
-from tallystick.runs.origin import Origin
 from tallystick.runs.replay import Replay
 from tallystick.runs.retries.failed_calls import remembered_error
 from tallystick.runs.retry import GiveUp, mark_final
 from tallystick.runs.run import recorded
 from tallystick.runs.scope import Scope
-from tallystick.runs.stored_errors import stored_error, stored_error_text
 from tallystick.schemas.version_cache import SchemaVersionCache
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.chains import Continued

@@ -13,9 +13,9 @@ from typing import Any, cast
 
 from tallystick import ops
 from tallystick._model.json import JSON
+from tallystick.runs.errors.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_decorator import step
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.emit import emit

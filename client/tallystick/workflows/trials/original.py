@@ -13,9 +13,17 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import (
+    ASK,
+    IN_LOOP,
+    RECEIVE,
+    STEP_LABELS,
+    call_digest,
+    name_again,
+    stored_label,
+)
+from tallystick.runs.call_identity.origin import Origin, arguments_in
 from tallystick.runs.hosted_tools import acts_at_provider
-from tallystick.runs.identity import ASK, IN_LOOP, RECEIVE, STEP_LABELS, call_digest, name_again, stored_label
-from tallystick.runs.origin import Origin, arguments_in
 from tallystick.runs.races.first import FIRST
 from tallystick.runs.step_function import StepCall, StepFunction
 from tallystick.workflows.trials.case import Case, Record

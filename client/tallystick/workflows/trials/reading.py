@@ -14,9 +14,9 @@ from tallystick._model.json import decode, encode, to_unix_ms
 from tallystick._model.log import Snapshot
 from tallystick._model.names import NAME_CHARS, quote
 from tallystick.errors import Compacted, Conflict, Denied, NotFound, Reason
-from tallystick.runs.identity import ONCE, stored_label
+from tallystick.runs.call_identity.identity import ONCE, stored_label
+from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.notes import CUT
-from tallystick.runs.origin import Origin
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.run_calls import CallReader, RunCall
 from tallystick.workflows.store import WorkflowStore

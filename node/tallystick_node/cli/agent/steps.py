@@ -16,7 +16,7 @@ from tallystick import Step, StepStatus
 from tallystick._common.printable import one_line
 from tallystick._model import json_records
 from tallystick._model.step_names import RunStep, is_bookkeeping, is_error, readable_name, run_step_of
-from tallystick.runs.identity import ONCE
+from tallystick.runs.call_identity.identity import ONCE
 from tallystick.runs.step_values import SETTLED, StepError
 from tallystick.secrets.escaping import as_written
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options

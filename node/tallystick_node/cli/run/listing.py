@@ -14,8 +14,8 @@ from tallystick import NotFound, RunInfo, RunStatus, Step
 from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
 from tallystick._model.json import clock
-from tallystick.runs.identity import ONCE
-from tallystick.runs.tracebacks import shown_traceback
+from tallystick.runs.call_identity.identity import ONCE
+from tallystick.runs.errors.tracebacks import shown_traceback
 from tallystick.secrets.escaping import as_written
 from tallystick_node.cli.agent.steps import step_table
 from tallystick_node.cli.connection import AGENT, Connection, connection_options

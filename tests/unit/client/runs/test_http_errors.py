@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from tallystick import is_transient
-from tallystick.runs.http_errors import retry_after_s
+from tallystick.runs.errors.http_errors import retry_after_s
 from tallystick.runs.retry import RetryPolicy
 from tests.support.model_server import RETRY_AFTER_S, model_server
 

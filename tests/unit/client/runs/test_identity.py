@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tallystick import Invalid
-from tallystick.runs import identity
+from tallystick.runs.call_identity import identity
 from tallystick.runs.steps import name_before
 
 
@@ -31,7 +31,7 @@ def test_the_runs_of_a_function_count_down() -> None:
 def test_a_program_and_its_module_have_the_same_names(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "bot.py").write_text(
-        "from tallystick.runs.identity import function_name\n"
+        "from tallystick.runs.call_identity.identity import function_name\n"
         "def draft(): ...\n"
         "class Bot:\n"
         "    def send(self): ...\n"

@@ -22,8 +22,8 @@ import tallystick
 from tallystick import Invalid, PayloadRef, Reason
 from tallystick._model.serialize import to_json
 from tallystick._model.shaped import decode_result, encode_result
-from tallystick.runs import own_objects
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.serialization import own_objects
+from tallystick.runs.serialization.arguments_and_results import Types
 from tallystick.schemas.pydantic_models import as_model, as_state
 from tallystick.schemas.unknown_fields import keep_unknown_fields
 from tallystick.testing import run

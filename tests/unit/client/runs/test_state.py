@@ -16,7 +16,7 @@ from tallystick import Invalid
 from tallystick._model.serialize import to_json
 from tallystick.history.diff import canonical
 from tallystick.outbox.apply_operations import apply_operation
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.serialization.arguments_and_results import Types
 from tallystick.runs.state import SpareCopies, StepState
 
 

@@ -24,8 +24,8 @@ from tallystick import Invalid
 from tallystick._model.json import decode, encode
 from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
-from tallystick.runs.json_conversion import reader, sent_shape
-from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.errors.stored_errors import rebuilt_error, stored_error
+from tallystick.runs.serialization.arguments_and_results import reader, sent_shape
 from tests.support.typed_values import Change, Choice, Move, Price, Ticket, types_of
 
 NUMBERS = itertools.count(1)

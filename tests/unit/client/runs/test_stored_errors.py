@@ -15,9 +15,9 @@ import pytest
 
 import tallystick
 from tallystick._model.json import decode, encode
-from tallystick.runs import stored_errors
-from tallystick.runs.error_classes import local_error_classes
-from tallystick.runs.stored_errors import (
+from tallystick.runs.errors import stored_errors
+from tallystick.runs.errors.error_classes import local_error_classes
+from tallystick.runs.errors.stored_errors import (
     MEMBERS,
     VALUE_BYTES,
     add_local_bases,

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from tallystick._model.json import encode
-from tallystick.runs.recorded_arguments import rebuild_text, text_difference
+from tallystick.runs.call_identity.recorded_arguments import rebuild_text, text_difference
 
 MESSAGES = [f'{{"role":"user","content":"{number} {"wörd " * 80}"}}' for number in range(500)]
 OLD = ",".join(MESSAGES[:400])

@@ -21,7 +21,7 @@ from tallystick import Invalid, Reason
 from tallystick._model.digests import digest_of
 from tallystick._model.json import MAX_DEPTH
 from tallystick._model.serialize import to_json
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.serialization.arguments_and_results import Types
 from tests.support.typed_values import types_of
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from tallystick import Invalid, Mutation, Operation, OperationKind, ops
 from tallystick._model.json import decode, encode
-from tallystick.runs.large_results import LargeResults
+from tallystick.runs.serialization.large_results import LargeResults
 from tallystick.secrets import Env
 from tallystick.secrets.guard import Guard
 from tallystick.secrets.limits import REMEMBERED

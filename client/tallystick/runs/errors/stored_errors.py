@@ -27,9 +27,9 @@ from tallystick._model.serialize import is_model, stored_fields, to_json
 from tallystick._util.lazy_imports import import_pending
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
-from tallystick.runs.common_types import in_zone
+from tallystick.runs.call_identity.identity import module_name
 from tallystick.runs.current import CURRENT
-from tallystick.runs.error_classes import (
+from tallystick.runs.errors.error_classes import (
     class_name,
     error_classes,
     find_class,
@@ -39,10 +39,10 @@ from tallystick.runs.error_classes import (
     why_uncertain,
     with_local_bases,
 )
-from tallystick.runs.error_credentials import text_without_credentials, without_credentials
-from tallystick.runs.hidden_fields import content_hash
-from tallystick.runs.identity import module_name
-from tallystick.runs.json_conversion import Types
+from tallystick.runs.errors.error_credentials import text_without_credentials, without_credentials
+from tallystick.runs.serialization.arguments_and_results import Types
+from tallystick.runs.serialization.common_types import in_zone
+from tallystick.runs.serialization.hidden_fields import content_hash
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard

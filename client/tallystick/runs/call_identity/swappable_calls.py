@@ -5,8 +5,8 @@ from __future__ import annotations
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.runs.call import Call
-from tallystick.runs.identity import ASK
-from tallystick.runs.lanes import Moment, here, may_swap
+from tallystick.runs.call_identity.identity import ASK
+from tallystick.runs.call_identity.lanes import Moment, here, may_swap
 from tallystick.runs.races.contestants import Contestant, contestants_in
 
 

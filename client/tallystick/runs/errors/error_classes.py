@@ -9,7 +9,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from tallystick._util.lazy_imports import import_pending
-from tallystick.runs.identity import module_name
+from tallystick.runs.call_identity.identity import module_name
 
 _LOCAL: Final = "<locals>"
 

@@ -47,7 +47,7 @@ from tallystick._model.serialize import check_no_masked_secret, is_model, parts_
 from tallystick._model.shaped import Shape
 from tallystick._util.lazy_imports import import_pending
 from tallystick.errors import Invalid
-from tallystick.runs.annotated_classes import (
+from tallystick.runs.serialization.annotated_classes import (
     Union,
     allowed_classes,
     field_annotations,
@@ -55,10 +55,10 @@ from tallystick.runs.annotated_classes import (
     unions_in,
     with_subclasses,
 )
-from tallystick.runs.common_types import in_zone, types_in, with_types
-from tallystick.runs.lookalikes import has_lookalikes
-from tallystick.runs.losses import SCALARS, Allowed, Loss, first_loss
-from tallystick.runs.own_objects import is_of_library
+from tallystick.runs.serialization.common_types import in_zone, types_in, with_types
+from tallystick.runs.serialization.lookalikes import has_lookalikes
+from tallystick.runs.serialization.losses import SCALARS, Allowed, Loss, first_loss
+from tallystick.runs.serialization.own_objects import is_of_library
 
 Convert = Callable[[Any, JSON], object]
 _Objects = list[tuple[Any, Shape]]

@@ -13,8 +13,8 @@ from typing import Any
 from tallystick._model.digests import digest_of
 from tallystick._model.outline import OUTLINED_VALUES, SCALARS
 from tallystick._model.serialize import is_model, parts_of, to_json
-from tallystick.runs.lookalikes import classes_in, has_objects
-from tallystick.runs.shapes import with_subclass_fields
+from tallystick.runs.serialization.lookalikes import classes_in, has_objects
+from tallystick.runs.serialization.shapes import with_subclass_fields
 
 
 def is_secret(value: object) -> bool:

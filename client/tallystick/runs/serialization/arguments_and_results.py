@@ -28,11 +28,11 @@ from tallystick._model.serialize import stored_fields, to_json, with_number_text
 from tallystick._model.shaped import Shape, Shaped, with_shape, without_shape
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.annotated_classes import allowed_classes, annotation_digest, rivals_of_text
-from tallystick.runs.common_types import types_in, with_types
 from tallystick.runs.current import CURRENT
-from tallystick.runs.losses import SCALARS, UNLISTED_KEYS, Allowed, Loss, first_loss, lacks_keys
-from tallystick.runs.shapes import (
+from tallystick.runs.serialization.annotated_classes import allowed_classes, annotation_digest, rivals_of_text
+from tallystick.runs.serialization.common_types import types_in, with_types
+from tallystick.runs.serialization.losses import SCALARS, UNLISTED_KEYS, Allowed, Loss, first_loss, lacks_keys
+from tallystick.runs.serialization.shapes import (
     Shapes,
     class_with_renamed_field,
     cut_loss,

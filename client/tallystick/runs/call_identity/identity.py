@@ -2,7 +2,7 @@
 
     run::IDENTITY:NUMBER:FUNCTION:CALL:COUNT     a call in a run
     run::IDENTITY:NUMBER.ended                   the run has ended
-    run::IDENTITY:NUMBER:tallystick.KIND:KEY:N   a note of the run (`notes.py`)
+    run::IDENTITY:NUMBER:tallystick.KIND:KEY:N   a note of the run (`runs/notes.py`)
     once::NAME:VALUE                             a call that happens once for the agent's life
 
 - IDENTITY stands for the run's function and arguments, CALL for the step's function, arguments and outer step.

@@ -14,7 +14,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import encode
 from tallystick._model.outline import SCALARS
 from tallystick.errors import Invalid
-from tallystick.runs.own_objects import names_in
+from tallystick.runs.serialization.own_objects import names_in
 
 _COMPARED_CHARS: Final = 1000
 """A step may have captured a whole document, and each of its calls must not pay for that."""

@@ -29,7 +29,7 @@ from tallystick._model.json import MAX_DEPTH, PayloadRef, decode
 from tallystick._model.serialize import is_beyond_json, parts_of, sorted_keys, stored_fields
 from tallystick._model.shaped import Shape
 from tallystick.errors import Invalid
-from tallystick.runs.losses import SCALARS
+from tallystick.runs.serialization.losses import SCALARS
 
 _DURATION: Final = re.compile(r"(-?)P(?:(\d+)Y)?(?:(\d+)D)?T?(?:(\d+)H)?(?:(\d+)M)?(?:(\d+)(?:\.(\d+))?S)?")
 
@@ -115,7 +115,7 @@ def with_types(value: Any, tree: Shape) -> Any:
 
 
 def _exported(name: str, value: Any) -> object:
-    from tallystick.runs.json_conversion import from_json  # It imports this module.
+    from tallystick.runs.serialization.arguments_and_results import from_json  # It imports this module.
 
     kind = getattr(sys.modules["tallystick"], name, None)
     is_data = isinstance(kind, type) and (issubclass(kind, Enum) or stored_fields(kind) is not None)

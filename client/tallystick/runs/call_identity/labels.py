@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tallystick.runs.identity import ASK, CHILD, DONE, NOTE, READS
+from tallystick.runs.call_identity.identity import ASK, CHILD, DONE, NOTE, READS
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope

@@ -12,7 +12,7 @@ from typing import Final
 
 from tallystick._util.library_files import is_of_library
 from tallystick.errors import Invalid
-from tallystick.runs.stored_errors import stored_error_text
+from tallystick.runs.errors.stored_errors import stored_error_text
 
 _NOT_THE_WORKFLOWS: Final = (
     f"{Path(__file__).parents[1]}{os.sep}",

@@ -29,8 +29,8 @@ from tallystick._model.json import JSON, PAYLOAD, JSONLike, decode, encode
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.history.diff_operations import MUTATION_BYTES
-from tallystick.runs.identity import function_in
-from tallystick.runs.large_results import INLINE_BYTES, RESULT_BYTES, find_payloads
+from tallystick.runs.call_identity.identity import function_in
+from tallystick.runs.serialization.large_results import INLINE_BYTES, RESULT_BYTES, find_payloads
 from tallystick.secrets.escaping import with_visible_escapes
 
 if TYPE_CHECKING:

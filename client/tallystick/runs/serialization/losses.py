@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from tallystick._model.secret import Secret
 from tallystick._model.serialize import is_model, stored_fields, to_json
-from tallystick.runs.own_objects import is_of_library
+from tallystick.runs.serialization.own_objects import is_of_library
 
 SCALARS: Final = frozenset({str, bytes, int, float, bool, type(None)})
 _JSON: Final = SCALARS | {list, dict}

@@ -14,12 +14,12 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.call import Call
+from tallystick.runs.call_identity.identity import call_name, call_parts, stored_label
 from tallystick.runs.decisions import Decision, Decisions
 from tallystick.runs.history import RunHistory, StoredCall
-from tallystick.runs.identity import call_name, call_parts, stored_label
-from tallystick.runs.lookalikes import replaced_marks
 from tallystick.runs.retries.skipped_work import is_of_other_work
 from tallystick.runs.scope import Scope
+from tallystick.runs.serialization.lookalikes import replaced_marks
 
 CLASSES: Final = "$classes"
 """Names the classes of a call's arguments, which count as a further argument."""

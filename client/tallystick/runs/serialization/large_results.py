@@ -15,7 +15,7 @@ from tallystick._model.json import JSON, PAYLOAD, JSONLike, PayloadRef, decode, 
 from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
 from tallystick.errors import Invalid, Reason
 from tallystick.payloads.payloads import Payloads
-from tallystick.runs.error_credentials import text_without_credentials
+from tallystick.runs.errors.error_credentials import text_without_credentials
 from tallystick.secrets import escaping
 
 if TYPE_CHECKING:

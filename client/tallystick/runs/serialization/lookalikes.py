@@ -16,7 +16,7 @@ from typing import Any, Final
 from tallystick._model.digests import digest_of
 from tallystick._model.serialize import stored_fields
 from tallystick.errors import Conflict, Reason
-from tallystick.runs.losses import SCALARS
+from tallystick.runs.serialization.losses import SCALARS
 
 ADD_FIELD: Final = 'give one of the classes a field that distinguishes it, such as kind: Literal["refund"] = "refund"'
 

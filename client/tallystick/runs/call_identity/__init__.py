@@ -1,0 +1,1 @@
+"""How a call gets its stored name, and how a replay finds that call again. Begin with `identity.py`."""
