@@ -132,7 +132,7 @@ async def check_effect_after_deadline(folder, turn, *, has_effect):
 
 async def check_result_beside_error(folder, monkeypatch, turn, *, is_caught):
     """`turn(agent, ship, book)` calls two blocking tools. The second takes longer than the first one's error waits."""
-    monkeypatch.setattr("tallystick.integrations._loops.parallel_tools.SETTLE_S", 0)
+    monkeypatch.setattr("tallystick.integrations._adapter.parallel_tools.SETTLE_S", 0)
     has_begun, may_end, calls, turns = threading.Event(), threading.Event(), [], []
 
     def ship() -> str:

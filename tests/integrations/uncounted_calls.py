@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 import tallystick
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT, LoopOptions
 from tests.integrations.durable_scenario import simulate
 
 MODELS = tallystick.Limit("models", concurrency=1)

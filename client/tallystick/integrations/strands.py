@@ -19,8 +19,8 @@ from tallystick._client import Client
 from tallystick._model.names import NAME_CHARS, quote, unquote
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid, NotFound, TallystickError
-from tallystick.integrations._connection import Connected, Connection, Store, Work
-from tallystick.integrations._values import pack, redacted_for_run, unpack
+from tallystick.integrations._stores.connection import Connected, Connection, Store, Work
+from tallystick.integrations._stores.values import pack, redacted_for_run, unpack
 from tallystick.integrations._versions import requires
 
 with requires("strands", {"strands-agents": ("1.60.0", "1.73.0")}):

@@ -11,7 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import Invalid, Unavailable, ops
-from tallystick.integrations._connection import Connection
+from tallystick.integrations._stores.connection import Connection
 from tallystick.integrations._versions import requires
 from tallystick.testing import LocalCluster
 

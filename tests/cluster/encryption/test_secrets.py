@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 import tallystick
 from tallystick import Conflict, Happened, Invalid, Mutation, ops
-from tallystick.integrations._values import pack, pack_all, unpack_all
+from tallystick.integrations._stores.values import pack, pack_all, unpack_all
 from tallystick.schemas import SupportedSchema, upcaster
 from tallystick.secrets import Env
 from tests.cluster.harness.cluster import Cluster

@@ -13,7 +13,7 @@ import tallystick
 from tallystick import ops
 from tallystick._common.encryption.keys import new_key_text
 from tallystick.errors import Denied, Reason
-from tallystick.integrations._connection import Connection
+from tallystick.integrations._stores.connection import Connection
 from tallystick_node.cli import main
 from tallystick_node.storage.encryption.recovery_key import new_recovery_key
 from tests.cluster.harness.folder import Store

@@ -3,8 +3,8 @@
 import pytest
 
 import tallystick
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.integrations.langgraph import run_graph
 from tests.integrations.deploys import is_held
 from tests.integrations.durable_scenario import simulate, world

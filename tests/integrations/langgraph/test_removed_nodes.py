@@ -2,7 +2,7 @@
 
 import pytest
 
-from tallystick.integrations._loops.loop import NO_RESULT, NOT_MADE
+from tallystick.integrations._adapter.loop import NO_RESULT, NOT_MADE
 from tests.integrations.durable_scenario import pay, simulate
 from tests.integrations.langgraph import test_run_graph as base
 from tests.simulated.workflows.harness import has_status

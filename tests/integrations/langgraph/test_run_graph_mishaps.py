@@ -22,7 +22,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import RetryPolicy, interrupt
 
 import tallystick
-from tallystick.integrations._loops.loop import NO_RESULT, NOT_MADE
+from tallystick.integrations._adapter.loop import NO_RESULT, NOT_MADE
 from tallystick.integrations.langgraph import TallystickSaver, run_graph
 from tests.simulated.workflows.harness import has_status
 from tests.wait import WITHIN_S, until

@@ -3,7 +3,7 @@
 from agents import Agent, Runner, function_tool
 from agents.testing import ScriptedModel, assistant_message, function_call
 
-from tallystick.integrations import _session_items
+from tallystick.integrations._stores import session_items as _session_items
 from tests.integrations.conversations import conversation, lines
 
 

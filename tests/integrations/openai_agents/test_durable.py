@@ -888,7 +888,7 @@ async def test_a_blocking_tool_that_outlasts_a_deadline_leaves_a_warning(endpoin
 
 @pytest.mark.parametrize("has_session", [False, True])
 def test_a_retry_repeats_a_failed_tool_although_another_began_after_its_error(has_session, caplog, monkeypatch):
-    monkeypatch.setattr("tallystick.integrations._loops.parallel_tools.SETTLE_S", 0)
+    monkeypatch.setattr("tallystick.integrations._adapter.parallel_tools.SETTLE_S", 0)
     calls = []
 
     async def mail() -> None:

@@ -7,7 +7,8 @@ import pytest
 from agents.memory import Session, SessionSettings
 
 from tallystick import Agent, Conflict, Invalid, ops, quote
-from tallystick.integrations import _attempts, _session_items
+from tallystick.integrations._stores import attempts as _attempts
+from tallystick.integrations._stores import session_items as _session_items
 from tallystick.integrations.openai_agents import TallystickSessions
 
 

@@ -632,7 +632,7 @@ def test_conversations_with_keys_keep_their_messages_in_another_order():
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_caught", [True, False])
 def test_a_tool_that_was_cancelled_for_its_sibling_runs_again_only_in_a_retry(is_caught, caplog, monkeypatch):
-    monkeypatch.setattr("tallystick.integrations._loops.parallel_tools.SETTLE_S", 1)  # The tool outlasts that wait.
+    monkeypatch.setattr("tallystick.integrations._adapter.parallel_tools.SETTLE_S", 1)  # The tool outlasts that wait.
     began = asyncio.Event()
 
     async def slow() -> None:

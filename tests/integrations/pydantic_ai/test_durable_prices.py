@@ -7,7 +7,7 @@ from pydantic_ai import Agent, ModelResponse, RequestUsage, TextPart
 from pydantic_ai.models.function import FunctionModel
 
 import tallystick
-from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.integrations.pydantic_ai import TallystickDurability
 from tests.integrations.loop_checks import PROGRAM, execute
 

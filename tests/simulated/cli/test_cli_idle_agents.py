@@ -10,7 +10,7 @@ import pytest
 
 from tallystick import ops, step, workflow
 from tallystick._model.owned_names import pause_request
-from tallystick.integrations._connection import Connection
+from tallystick.integrations._stores.connection import Connection
 from tallystick_node.api import teams
 from tallystick_node.cli.agent import idle
 from tallystick_node.cli.errors import ExitCode

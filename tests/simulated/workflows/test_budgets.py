@@ -11,7 +11,7 @@ import pytest
 
 import tallystick
 import tallystick.testing
-from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._adapter.options import LoopOptions
 from tallystick_node.core import limits
 from tests.simulated.workflows.harness import happened, has_status, note, simulated
 

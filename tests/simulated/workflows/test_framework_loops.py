@@ -7,8 +7,8 @@ import typing
 import pytest
 
 import tallystick
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT, LoopOptions
 from tallystick.testing import SimCluster
 from tests.simulated.workflows.harness import has_status
 

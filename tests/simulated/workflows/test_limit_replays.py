@@ -8,8 +8,8 @@ import pytest
 
 import tallystick
 from tallystick import Limit
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.workflows.hold import HOLD_S
 from tests.simulated.workflows.harness import happened, has_status, simulated
 

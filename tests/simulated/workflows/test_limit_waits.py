@@ -11,7 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Limit, Reason
-from tallystick.integrations._loops.loop import open_loop
+from tallystick.integrations._adapter.loop import open_loop
 from tallystick.runs.limits import permits
 from tallystick.runs.retry import RetryPolicy
 from tallystick.testing import eventually

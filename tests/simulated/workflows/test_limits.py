@@ -11,8 +11,8 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Invalid, Limit, QuotaExceeded, Reason
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.runs.pitfalls import warn_once
 from tallystick.testing import eventually
 from tallystick.v1 import common_pb2, permit_pb2

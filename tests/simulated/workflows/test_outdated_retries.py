@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 import tallystick
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.runs.questions import is_asked_by_tallystick
 from tests.simulated.workflows.harness import happened, has_status, is_held, note, simulated
 

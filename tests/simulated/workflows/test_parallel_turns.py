@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.runs.current import CURRENT
 from tallystick.runs.rest import BUSY_S
 from tallystick.workflows.execution import execution_of

@@ -8,9 +8,9 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tallystick.integrations._loops.agent_context import snapshot
-from tallystick.integrations._loops.loop import Loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.integrations._adapter.agent_context import snapshot
+from tallystick.integrations._adapter.loop import Loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.runs.current import CURRENT
 from tests.simulated.workflows.harness import simulated
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 import tallystick
-from tallystick.integrations._loops.loop import open_loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.integrations._adapter.loop import open_loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tests.simulated.workflows import held_runs
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 from tests.simulated.workflows.held_runs import changing, held, hold_of, result_of, waiting

@@ -9,8 +9,8 @@ import pytest
 import tallystick
 import tallystick.testing
 from tallystick import Reason, ops
-from tallystick.integrations._loops.loop import Loop
-from tallystick.integrations._loops.options import ONE_ATTEMPT
+from tallystick.integrations._adapter.loop import Loop
+from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.runs.unrecorded import REQUESTS
 from tallystick.v1 import access_pb2, branch_pb2, context_pb2, erasure_pb2, retention_pb2, state_pb2, team_pb2
 from tests.simulated.workflows.harness import simulated

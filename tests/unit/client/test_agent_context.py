@@ -3,7 +3,7 @@
 import argparse
 from types import SimpleNamespace
 
-from tallystick.integrations._loops.agent_context import snapshot
+from tallystick.integrations._adapter.agent_context import snapshot
 
 OF_PLAIN_RUN = SimpleNamespace(run=SimpleNamespace(execution=None, has_ended=False))
 

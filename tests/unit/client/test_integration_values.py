@@ -8,7 +8,7 @@ from collections import OrderedDict
 import pytest
 
 from tallystick import Invalid, Reason, connect, ops
-from tallystick.integrations._values import INLINE_BYTES, pack, pack_all, unpack, unpack_all
+from tallystick.integrations._stores.values import INLINE_BYTES, pack, pack_all, unpack, unpack_all
 from tallystick.testing import SimCluster
 
 NO_NODE = connect("127.0.0.1:1", timeout_s=0.01)

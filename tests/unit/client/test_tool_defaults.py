@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import pytest
 from pydantic import BaseModel, Field, create_model
 
-from tallystick.integrations._loops.approved_defaults import ApprovedCall, defaults_of, with_defaults
+from tallystick.integrations._adapter.approved_defaults import ApprovedCall, defaults_of, with_defaults
 
 
 class Card(BaseModel):

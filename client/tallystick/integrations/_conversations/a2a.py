@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from tallystick.integrations._conversations.messages import Conversation, Message, Source, as_text, said
-from tallystick.integrations._values import unpack_all
+from tallystick.integrations._stores.values import unpack_all
 
 _TASK_STATUS, _TASK_ARTIFACTS, _TASK_HISTORY = 3, 4, 5
 _STATUS_MESSAGE: Final = 2

@@ -24,7 +24,7 @@ from tallystick.integrations._conversations.messages import (
     text_of,
 )
 from tallystick.integrations._conversations.msgpack import unpack_plain
-from tallystick.integrations._langgraph_format import ZLIB_DICTIONARY, used_by
+from tallystick.integrations._stores.langgraph_format import ZLIB_DICTIONARY, used_by
 
 if TYPE_CHECKING:
     from tallystick._client import Client

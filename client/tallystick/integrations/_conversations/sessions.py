@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from contextlib import aclosing
 from typing import Any, Final
 
-from tallystick.integrations import _session_items
 from tallystick.integrations._conversations.messages import (
     Conversation,
     Message,
@@ -19,7 +18,8 @@ from tallystick.integrations._conversations.messages import (
     said,
     text_of,
 )
-from tallystick.integrations._values import unpack, unpack_all
+from tallystick.integrations._stores import session_items as _session_items
+from tallystick.integrations._stores.values import unpack, unpack_all
 
 _TRANSCRIPT: Final = re.compile(r".+/transcripts/[^/]+/(main|sub/[^/]+)")
 _ADK_SESSION: Final = re.compile(r"(.*)sessions(/[^/]+/[^/]+/[^/]+)")

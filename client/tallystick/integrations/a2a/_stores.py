@@ -23,8 +23,8 @@ from tallystick._model.events import DeletedEvent
 from tallystick._model.log import DecidedMutation, Revision
 from tallystick._model.names import quote
 from tallystick.errors import Invalid, NotFound
-from tallystick.integrations._connection import Connected, Connection, Store
-from tallystick.integrations._values import unpack
+from tallystick.integrations._stores.connection import Connected, Connection, Store
+from tallystick.integrations._stores.values import unpack
 from tallystick.integrations.a2a import _tasks
 from tallystick.integrations.a2a._tasks import Draft, Tasks, Version
 

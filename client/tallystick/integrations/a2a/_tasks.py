@@ -31,7 +31,7 @@ from tallystick._client import Client
 from tallystick._model.json import JSON, pointer
 from tallystick._model.log import Mutation, Operation
 from tallystick.errors import NotFound, Reason, Refused
-from tallystick.integrations._values import pack, unpack_all
+from tallystick.integrations._stores.values import pack, unpack_all
 
 EVENT: Final = "a2a.event"
 """Kind of the log's entry after a save: `{"write": id, "event": packed StreamResponse}`; no `event` means the task."""

@@ -35,8 +35,8 @@ from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
-from tallystick.integrations._connection import Connected, Connection, Store, Work
-from tallystick.integrations._values import pack, pack_all, redacted_for_run, unpack, unpack_all
+from tallystick.integrations._stores.connection import Connected, Connection, Store, Work
+from tallystick.integrations._stores.values import pack, pack_all, redacted_for_run, unpack, unpack_all
 
 _ENTRY: Final = "entry"
 """The kind of the events that hold entries."""

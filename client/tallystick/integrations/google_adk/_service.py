@@ -14,8 +14,8 @@ from google.adk.sessions.base_session_service import GetSessionConfig, ListSessi
 
 from tallystick._client import Client
 from tallystick._common.shield import shield
-from tallystick.integrations._connection import Connected, Connection, Store
-from tallystick.integrations._values import unpack
+from tallystick.integrations._stores.connection import Connected, Connection, Store
+from tallystick.integrations._stores.values import unpack
 from tallystick.integrations.google_adk import _sessions
 from tallystick.integrations.google_adk._sessions import Names, SessionKey, Version
 

@@ -34,7 +34,7 @@ from tallystick._model.log import Operation
 from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused
 from tallystick.history.diff_operations import cost_bytes, mutations
-from tallystick.integrations._values import pack, pack_all, redacted_for_run, unpack, unpack_all
+from tallystick.integrations._stores.values import pack, pack_all, redacted_for_run, unpack, unpack_all
 
 PREFIX_CHARS: Final = 40
 PAGE_BYTES: Final = 2 * 1024 * 1024

@@ -32,7 +32,7 @@ from tallystick._client import Client
 from tallystick._common.cancellation import cancellations
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Undecided
-from tallystick.integrations._connection import Connection
+from tallystick.integrations._stores.connection import Connection
 from tallystick.integrations.langgraph.in_flight import InFlight
 
 DELAY_S: Final = 0.01

@@ -11,7 +11,7 @@ from tallystick._model.log import Mutation, Operation
 from tallystick._model.names import quote
 from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, QuotaExceeded
-from tallystick.integrations._connection import Work
+from tallystick.integrations._stores.connection import Work
 from tallystick.integrations.langgraph import checkpoints, deltas, runs, writes
 from tallystick.integrations.langgraph.checkpoints import Serialized
 from tallystick.integrations.langgraph.names import Place

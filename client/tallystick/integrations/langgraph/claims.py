@@ -19,7 +19,7 @@ from langgraph.types import Command
 from tallystick._client import Client
 from tallystick._common.shield import shield
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
-from tallystick.integrations._connection import Connection
+from tallystick.integrations._stores.connection import Connection
 from tallystick.integrations.langgraph import interrupts, reading, values
 from tallystick.integrations.langgraph.names import Names, Place
 from tallystick.integrations.langgraph.reading import Found

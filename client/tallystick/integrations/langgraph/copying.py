@@ -33,7 +33,7 @@ from tallystick._client import Client
 from tallystick._model.names import unquote
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
-from tallystick.integrations._connection import Connected, Connection, Work
+from tallystick.integrations._stores.connection import Connected, Connection, Work
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, parent_id
 from tallystick.integrations.langgraph.names import Names
 from tallystick.integrations.langgraph.saver import TallystickSaver, parts_of

@@ -13,7 +13,7 @@ from typing import Final
 from tallystick._client import Client
 from tallystick._model.log import Appended, Mutation
 from tallystick.errors import Compacted
-from tallystick.integrations._langgraph_format import used_by
+from tallystick.integrations._stores.langgraph_format import used_by
 from tallystick.integrations.langgraph import reading, writes
 from tallystick.integrations.langgraph.history import Entry, History
 from tallystick.integrations.langgraph.state import Recent, State, channels_of

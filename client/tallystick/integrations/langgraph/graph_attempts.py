@@ -8,8 +8,8 @@ from langgraph.errors import GraphBubbleUp
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid, Reason
-from tallystick.integrations._loops.errors import is_cancelled
-from tallystick.integrations._loops.moved_keys import first_key_note
+from tallystick.integrations._adapter.errors import is_cancelled
+from tallystick.integrations._adapter.moved_keys import first_key_note
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.notes import BEGUN, Note
 from tallystick.runs.retries.failed_calls import check_next_attempt, cleanup_warnings

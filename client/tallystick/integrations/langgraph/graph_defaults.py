@@ -16,8 +16,8 @@ from pydantic import BaseModel
 
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
-from tallystick.integrations._loops.made_defaults import check_defaults
+from tallystick.integrations._adapter.approved_defaults import ApprovedCall, Schema, schema_text
+from tallystick.integrations._adapter.made_defaults import check_defaults
 from tallystick.integrations.langgraph.interrupts import calls_in, is_asked_per_call
 from tallystick.runs.questions import Question, check_answer
 from tallystick.runs.scope import Scope

@@ -15,7 +15,7 @@ from langgraph.checkpoint.serde.types import ERROR
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.moved_keys import refuse_until_retry
+from tallystick.integrations._adapter.moved_keys import refuse_until_retry
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.interrupts import NO_OUTPUT

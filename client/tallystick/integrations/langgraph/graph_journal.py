@@ -18,7 +18,7 @@ from langgraph.errors import GraphInterrupt, ParentCommand
 from tallystick._model.digests import digest_of
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.moved_keys import began_with_own_key, check_own_key
+from tallystick.integrations._adapter.moved_keys import began_with_own_key, check_own_key
 from tallystick.integrations.langgraph.graph_parts import Entry, Part
 from tallystick.runs.call import Call
 from tallystick.runs.call_identity.identity import ASK, ONCE, STEP, call_name, call_parts

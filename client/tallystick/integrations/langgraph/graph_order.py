@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.moved_keys import refuse_until_retry
+from tallystick.integrations._adapter.moved_keys import refuse_until_retry
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.integrations.langgraph.graph_shape import SEND_AGAIN

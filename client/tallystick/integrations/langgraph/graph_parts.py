@@ -11,8 +11,8 @@ from langchain_core.messages import AIMessageChunk
 from pydantic_core import to_jsonable_python
 
 from tallystick.errors import Invalid, Reason, Refused
-from tallystick.integrations._loops.cut_calls import PartialUsage
-from tallystick.integrations._loops.errors import is_cancelled
+from tallystick.integrations._adapter.cut_calls import PartialUsage
+from tallystick.integrations._adapter.errors import is_cancelled
 from tallystick.runs.call import Call
 from tallystick.runs.call_identity.identity import call_digest, call_name
 from tallystick.runs.refusals import refusal

@@ -9,8 +9,8 @@ from typing import Any, Final
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
 from tallystick._model.digests import digest_of
-from tallystick.integrations._loops.cut_calls import write_notes_soon
-from tallystick.integrations._loops.requests import as_text, described
+from tallystick.integrations._adapter.cut_calls import write_notes_soon
+from tallystick.integrations._adapter.requests import as_text, described
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.details import GraphCall, pack, recorder_of
 from tallystick.runs.notes import BEGUN

@@ -11,8 +11,8 @@ from uuid import UUID
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
 from tallystick._util.task_cancels import cancels_of
-from tallystick.integrations._loops.ends import is_cut_for_good
-from tallystick.integrations._loops.parallel_tools import LOOK_AGAIN_S, SETTLE_S, ErrorOrder, warn_of_slow_work
+from tallystick.integrations._adapter.ends import is_cut_for_good
+from tallystick.integrations._adapter.parallel_tools import LOOK_AGAIN_S, SETTLE_S, ErrorOrder, warn_of_slow_work
 from tallystick.integrations.langgraph.graph_parts import Part
 from tallystick.runs.scope import Scope
 from tallystick.workflows.execution import Execution

@@ -10,7 +10,7 @@ from langchain_core.messages import AIMessageChunk
 from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.outputs import Generation
 
-from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
+from tallystick.integrations._adapter.cut_calls import PartialUsage, unfinished_stream
 from tallystick.runs.retry import mark_futile
 
 _END_FIELDS: Final = {

@@ -17,7 +17,7 @@ from langgraph.types import CachePolicy
 
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
-from tallystick.integrations._loops.moved_keys import refuse_until_retry
+from tallystick.integrations._adapter.moved_keys import refuse_until_retry
 from tallystick.integrations._versions import is_at_least
 from tallystick.integrations.langgraph.graph_checks import checks_text
 from tallystick.integrations.langgraph.graph_parts import Part

@@ -34,18 +34,18 @@ from tallystick._model.outline import outline
 from tallystick._util.caller_thread import run_with_callbacks, running_loop
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, QuotaExceeded
-from tallystick.integrations._loops.cut_calls import (
+from tallystick.integrations._adapter.cut_calls import (
     PartialUsage,
     has_model_budget,
     note_ended_call,
     note_open_call,
     write_notes_soon,
 )
-from tallystick.integrations._loops.errors import ends_turn, is_cancelled, refusal_in
-from tallystick.integrations._loops.late_results import keep_worker, warn_of_late_end
-from tallystick.integrations._loops.moved_keys import check_first_key, refuse_until_retry
-from tallystick.integrations._loops.options import LoopOptions
-from tallystick.integrations._loops.reruns import Reruns
+from tallystick.integrations._adapter.errors import ends_turn, is_cancelled, refusal_in
+from tallystick.integrations._adapter.late_results import keep_worker, warn_of_late_end
+from tallystick.integrations._adapter.moved_keys import check_first_key, refuse_until_retry
+from tallystick.integrations._adapter.options import LoopOptions
+from tallystick.integrations._adapter.reruns import Reruns
 from tallystick.integrations.langgraph.effect_inputs import content_digest
 from tallystick.integrations.langgraph.graph_attempts import (
     check_interrupts,

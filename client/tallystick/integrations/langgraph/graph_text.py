@@ -17,8 +17,8 @@ from langgraph.types import StateSnapshot
 from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
-from tallystick.integrations._loops.loop import Loop
-from tallystick.integrations._loops.reply_text import replace_texts
+from tallystick.integrations._adapter.loop import Loop
+from tallystick.integrations._adapter.reply_text import replace_texts
 from tallystick.integrations.langgraph.graph_checks import GUARDRAILS, MODEL, unchecked_reply
 from tallystick.runs.call_identity.identity import call_name, call_parts, function_in
 from tallystick.runs.notes import BEGUN, Note

@@ -29,9 +29,9 @@ from langgraph.types import Command, StateSnapshot
 
 from tallystick._model.digests import digest_of
 from tallystick._util.context_variables import setting
-from tallystick.integrations._loops.call_names import first_call_name
-from tallystick.integrations._loops.loop import Loop, model_output_digest
-from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions
+from tallystick.integrations._adapter.call_names import first_call_name
+from tallystick.integrations._adapter.loop import Loop, model_output_digest
+from tallystick.integrations._adapter.options import ONE_ATTEMPT, LoopOptions
 from tallystick.integrations.langgraph.graph_parts import stable_json, task_name
 from tallystick.integrations.langgraph.graph_streams import cache_tokens
 from tallystick.integrations.langgraph.unfinished_turns import TURN

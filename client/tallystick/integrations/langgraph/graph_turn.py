@@ -32,18 +32,18 @@ from tallystick._model.question_names import YES_AND_NO
 from tallystick._warnings import WarningCode
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError
-from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
-from tallystick.integrations._loops.call_names import first_call_name
-from tallystick.integrations._loops.ends import is_cut_for_good
-from tallystick.integrations._loops.errors import is_outage
-from tallystick.integrations._loops.inputs import LoopInput
-from tallystick.integrations._loops.loop import (
+from tallystick.integrations._adapter.agent_context import change_error, check_skipped, find_change, snapshot
+from tallystick.integrations._adapter.call_names import first_call_name
+from tallystick.integrations._adapter.ends import is_cut_for_good
+from tallystick.integrations._adapter.errors import is_outage
+from tallystick.integrations._adapter.inputs import LoopInput
+from tallystick.integrations._adapter.loop import (
     Loop,
     open_loop,
     with_inherited,
 )
-from tallystick.integrations._loops.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
-from tallystick.integrations._loops.tool_variables import ToolVariables
+from tallystick.integrations._adapter.options import ONE_ATTEMPT, LoopOptions, Price, StepOptions
+from tallystick.integrations._adapter.tool_variables import ToolVariables
 from tallystick.integrations.langgraph import interrupts
 from tallystick.integrations.langgraph.configs import checkpoint_id_of
 from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest

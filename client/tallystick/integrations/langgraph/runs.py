@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from langchain_core.runnables import RunnableConfig
 
 from tallystick.errors import TallystickError
-from tallystick.integrations._langgraph_format import group_key, used_by
+from tallystick.integrations._stores.langgraph_format import group_key, used_by
 from tallystick.integrations.langgraph.backlog import Backlog
 from tallystick.integrations.langgraph.values import Value
 

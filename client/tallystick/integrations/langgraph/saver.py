@@ -29,7 +29,7 @@ from langgraph.types import Command, Interrupt
 
 from tallystick._client import Client
 from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
-from tallystick.integrations._connection import Connected, Connection, Done, Store, Work
+from tallystick.integrations._stores.connection import Connected, Connection, Done, Store, Work
 from tallystick.integrations.langgraph import (
     allowed,
     checkpoints,

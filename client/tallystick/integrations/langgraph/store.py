@@ -34,7 +34,7 @@ from tallystick._client import Client
 from tallystick._model.secret import Secret
 from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Invalid, Reason, TallystickError
-from tallystick.integrations._connection import Connected, Connection, Done, Store
+from tallystick.integrations._stores.connection import Connected, Connection, Done, Store
 from tallystick.integrations.langgraph import store_writes
 from tallystick.integrations.langgraph.store_listings import CACHE_BYTES, Listings
 from tallystick.integrations.langgraph.store_reads import Reader

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from tallystick._client import Client
 from tallystick._model.log import Revision
-from tallystick.integrations._values import transfer_each
+from tallystick.integrations._stores.values import transfer_each
 from tallystick.integrations.langgraph.store_records import Record, names_below, read_record, record_of
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from langgraph.store.base import GetOp, Item, ListNamespacesOp, MatchCondition, SearchItem, SearchOp
 
 from tallystick._client import Client
-from tallystick.integrations._values import unpack, unpack_all
+from tallystick.integrations._stores.values import unpack, unpack_all
 from tallystick.integrations.langgraph.store_listings import Listing, Listings
 from tallystick.integrations.langgraph.store_records import (
     HEAD,

@@ -28,7 +28,7 @@ from tallystick._model.json import JSON, decode, dumps, pointer
 from tallystick._model.log import Operation, Snapshot
 from tallystick._model.names import NAME_CHARS, quote
 from tallystick.errors import NotFound, Reason
-from tallystick.integrations._values import unpack
+from tallystick.integrations._stores.values import unpack
 
 HEAD: Final = "/head"
 PREFIX_CHARS: Final = 100

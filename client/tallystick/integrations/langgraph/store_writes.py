@@ -13,7 +13,7 @@ from tallystick._client import Client
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, TallystickError
-from tallystick.integrations._values import pack_all
+from tallystick.integrations._stores.values import pack_all
 from tallystick.integrations.langgraph.store_reads import heads
 from tallystick.integrations.langgraph.store_records import (
     Expiry,

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import TallystickError
-from tallystick.integrations._loops.loop import (
+from tallystick.integrations._adapter.loop import (
     NO_RESULT,
     NOT_MADE,
     UNRELEASED,

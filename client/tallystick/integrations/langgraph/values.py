@@ -24,7 +24,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from tallystick.agents import timeline
 from tallystick.errors import Invalid
-from tallystick.integrations._langgraph_format import ZLIB_DICTIONARY
+from tallystick.integrations._stores.langgraph_format import ZLIB_DICTIONARY
 from tallystick.runs import questions, step_values, steps
 
 _ONLY_PLAIN: Final = (

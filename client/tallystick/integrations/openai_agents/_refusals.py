@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import agents
 
-from tallystick.integrations._loops.errors import unsupported
-from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._adapter.errors import unsupported
+from tallystick.integrations._adapter.loop import Loop
 from tallystick.runs.refusals import refusal
 
 _LOCAL_TOOLS: Final = (agents.ComputerTool, agents.CustomTool, agents.ApplyPatchTool)

@@ -11,7 +11,7 @@ from typing import Any, Final
 import agents
 from agents import ModelSettings
 
-from tallystick.integrations._loops.requests import described
+from tallystick.integrations._adapter.requests import described
 from tallystick.runs.hosted_tools import acts_at_provider, hosted_servers
 from tallystick.runs.step_function import InTrial
 

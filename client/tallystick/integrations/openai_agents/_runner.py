@@ -16,10 +16,10 @@ from agents import Agent, RunConfig, Runner, RunResult, RunResultStreaming, RunS
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
 from tallystick._current_run import current_run
-from tallystick.integrations._loops.ends import saves_cut_turn
-from tallystick.integrations._loops.errors import is_cancelled, unsupported
-from tallystick.integrations._loops.loop import open_loop, with_inherited
-from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
+from tallystick.integrations._adapter.ends import saves_cut_turn
+from tallystick.integrations._adapter.errors import is_cancelled, unsupported
+from tallystick.integrations._adapter.loop import open_loop, with_inherited
+from tallystick.integrations._adapter.options import LoopOptions, Price, StepOptions
 from tallystick.integrations.openai_agents._copies import DurableCopies
 from tallystick.integrations.openai_agents._refusals import loaded_tools
 from tallystick.integrations.openai_agents._requests import with_timeout_in_step

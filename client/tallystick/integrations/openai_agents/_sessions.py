@@ -17,11 +17,11 @@ from tallystick._model.json import pointer
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote, unquote
 from tallystick.errors import Invalid, NotFound
-from tallystick.integrations import _session_items
-from tallystick.integrations._attempts import read_and_write
-from tallystick.integrations._connection import Connected, Connection, Done, Store
-from tallystick.integrations._session_items import read_parts, tagged
-from tallystick.integrations._values import pack, unpack
+from tallystick.integrations._stores import session_items as _session_items
+from tallystick.integrations._stores.attempts import read_and_write
+from tallystick.integrations._stores.connection import Connected, Connection, Done, Store
+from tallystick.integrations._stores.session_items import read_parts, tagged
+from tallystick.integrations._stores.values import pack, unpack
 from tallystick.runs.scope import CURRENT, Scope
 
 _PAGE: Final = 1000

@@ -15,15 +15,15 @@ from tallystick._connection.calls import SANDBOX
 from tallystick._current_run import current_run
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
-from tallystick.integrations._loops.call_names import first_call_name
-from tallystick.integrations._loops.loop import (
+from tallystick.integrations._adapter.call_names import first_call_name
+from tallystick.integrations._adapter.loop import (
     KEPT_PLACEHOLDER,
     NO_RESULT,
     PLACEHOLDERS,
     Loop,
     model_output_digest,
 )
-from tallystick.integrations._loops.missed_turns import MissedCalls
+from tallystick.integrations._adapter.missed_turns import MissedCalls
 from tallystick.integrations.openai_agents._copies import parsed_arguments
 from tallystick.integrations.openai_agents._sessions import TallystickSession
 from tallystick.runs.pitfalls import warn_once

@@ -14,7 +14,7 @@ from pydantic_ai.messages import ModelMessage, ToolReturnPart
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode
-from tallystick.integrations._loops.loop import KEPT_PLACEHOLDER, PLACEHOLDERS
+from tallystick.integrations._adapter.loop import KEPT_PLACEHOLDER, PLACEHOLDERS
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs
 

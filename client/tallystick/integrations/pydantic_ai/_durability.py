@@ -61,18 +61,18 @@ from tallystick._model.json import JSON
 from tallystick._util.task_cancels import clear_cancels
 from tallystick._warnings import WarningCode
 from tallystick.errors import TallystickError
-from tallystick.integrations._loops.cut_calls import has_model_budget
-from tallystick.integrations._loops.ends import is_cut_for_good, saves_cut_turn
-from tallystick.integrations._loops.errors import check_own_reply, is_cancelled, is_outage, unsupported
-from tallystick.integrations._loops.failed_tools import end_failed_tool
-from tallystick.integrations._loops.late_results import ToolThreads, as_job
-from tallystick.integrations._loops.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
-from tallystick.integrations._loops.made_defaults import check_unknown_defaults, with_first_defaults
-from tallystick.integrations._loops.options import LoopOptions, Price, StepOptions
-from tallystick.integrations._loops.reply_text import ReplyText
-from tallystick.integrations._loops.requests import described
-from tallystick.integrations._loops.subagent_usage import tally, tallying
-from tallystick.integrations._loops.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
+from tallystick.integrations._adapter.cut_calls import has_model_budget
+from tallystick.integrations._adapter.ends import is_cut_for_good, saves_cut_turn
+from tallystick.integrations._adapter.errors import check_own_reply, is_cancelled, is_outage, unsupported
+from tallystick.integrations._adapter.failed_tools import end_failed_tool
+from tallystick.integrations._adapter.late_results import ToolThreads, as_job
+from tallystick.integrations._adapter.loop import DECLINED, REFUSED, UNRELEASED, Loop, open_loop, with_inherited
+from tallystick.integrations._adapter.made_defaults import check_unknown_defaults, with_first_defaults
+from tallystick.integrations._adapter.options import LoopOptions, Price, StepOptions
+from tallystick.integrations._adapter.reply_text import ReplyText
+from tallystick.integrations._adapter.requests import described
+from tallystick.integrations._adapter.subagent_usage import tally, tallying
+from tallystick.integrations._adapter.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
 from tallystick.integrations.pydantic_ai._checks import (
     has_hooks_around_model,
     has_model_hooks,

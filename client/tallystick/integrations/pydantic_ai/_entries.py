@@ -28,7 +28,7 @@ from tallystick._model.json import pointer
 from tallystick._model.log import Operation
 from tallystick._model.names import quote
 from tallystick.errors import NotFound
-from tallystick.integrations._values import pack, redacted_for_run, unpack_all
+from tallystick.integrations._stores.values import pack, redacted_for_run, unpack_all
 
 REMEMBERED: Final = 10_000
 """Entries whose agent a store remembers; the one used longest ago is dropped first."""

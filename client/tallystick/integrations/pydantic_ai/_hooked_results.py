@@ -9,8 +9,8 @@ from typing import Any, Final, cast
 from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelRequest, ModelRequestPart, ToolReturnPart
 from pydantic_core import PydanticSerializationError
 
-from tallystick.integrations._loops.hidden_results import HiddenResults
-from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._adapter.hidden_results import HiddenResults
+from tallystick.integrations._adapter.loop import Loop
 
 _TIMES: Final[Any] = {"__all__": {"parts": {"__all__": {"timestamp"}}}}
 

@@ -14,7 +14,7 @@ from pydantic_ai import Conversation
 from pydantic_ai.conversation_store import ConversationConflict, ConversationEntry, ConversationStore
 from pydantic_ai.messages import ModelMessage
 
-from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._adapter.loop import Loop
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, replies_in, save_rest, set_last_cut, waive_order
 from tallystick.integrations.pydantic_ai._late_turns import depends_on_history
 from tallystick.runs.scope import Scope, outside_runs

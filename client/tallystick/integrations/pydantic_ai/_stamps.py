@@ -9,7 +9,7 @@ from typing import cast
 from pydantic_ai.messages import ModelMessage
 
 from tallystick._model.digests import digest_of
-from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._adapter.loop import Loop
 from tallystick.runs.notes import DEFAULTS
 from tallystick.runs.scope import Scope
 

@@ -37,10 +37,10 @@ from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote
 from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, NotFound, Reason
-from tallystick.integrations._attempts import read_and_write
-from tallystick.integrations._connection import Connected, Connection, Store
-from tallystick.integrations._loops.loop import SCOPES_WITH_LOOPS, model_output_digest
-from tallystick.integrations._values import pack, redacted_for_run, unpack, unpack_all
+from tallystick.integrations._adapter.loop import SCOPES_WITH_LOOPS, model_output_digest
+from tallystick.integrations._stores.attempts import read_and_write
+from tallystick.integrations._stores.connection import Connected, Connection, Store
+from tallystick.integrations._stores.values import pack, redacted_for_run, unpack, unpack_all
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, save_rest, was_cut
 from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
 from tallystick.integrations.pydantic_ai._inserted_turns import (

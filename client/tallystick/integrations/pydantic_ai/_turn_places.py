@@ -9,7 +9,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.ends import ending_in_order, saves_cut_turn
+from tallystick.integrations._adapter.ends import ending_in_order, saves_cut_turn
 from tallystick.integrations.pydantic_ai._cut_turns import last_cut, set_last_cut
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.races.contestants import contestants_in

@@ -18,10 +18,10 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, ToolReturnPart, re
 from tallystick._model.digests import digest_of
 from tallystick._util.context_variables import setting
 from tallystick.errors import Invalid, Reason
-from tallystick.integrations._loops.ends import saves_cut_turn
-from tallystick.integrations._loops.errors import is_cancelled
-from tallystick.integrations._loops.loop import NO_RESULT, Loop, model_output_digest
-from tallystick.integrations._loops.missed_turns import MissedCalls
+from tallystick.integrations._adapter.ends import saves_cut_turn
+from tallystick.integrations._adapter.errors import is_cancelled
+from tallystick.integrations._adapter.loop import NO_RESULT, Loop, model_output_digest
+from tallystick.integrations._adapter.missed_turns import MissedCalls
 from tallystick.integrations.pydantic_ai._cut_turns import replies_in, save_rest
 from tallystick.integrations.pydantic_ai._turn_places import TurnPlace
 from tallystick.integrations.pydantic_ai._unsaved import ON_SAVE, awaiting_save, withdraw_finished

@@ -12,7 +12,7 @@ from pydantic_ai import Conversation
 from pydantic_ai.messages import ModelMessage
 
 from tallystick._util.context_variables import setting
-from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._adapter.loop import Loop
 from tallystick.integrations.pydantic_ai._cut_turns import replies_in
 from tallystick.runs.scope import Scope
 from tallystick.runs.unsaved_turns import UnsavedTurn

@@ -18,9 +18,9 @@ from pydantic_ai.usage import RequestUsage
 
 from tallystick._util.context_variables import setting
 from tallystick._warnings import WarningCode
-from tallystick.integrations._loops.cut_calls import PartialUsage, unfinished_stream
-from tallystick.integrations._loops.errors import is_outage
-from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._adapter.cut_calls import PartialUsage, unfinished_stream
+from tallystick.integrations._adapter.errors import is_outage
+from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.runs.pitfalls import warn_once
 
 

@@ -20,9 +20,9 @@ from weakref import WeakKeyDictionary, ref
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.outline import SCALARS, outline
-from tallystick.integrations._loops.agent_context import package_of, snapshot
-from tallystick.integrations._loops.call_names import first_call_name
-from tallystick.integrations._loops.tool_variables import variables_of
+from tallystick.integrations._adapter.agent_context import package_of, snapshot
+from tallystick.integrations._adapter.call_names import first_call_name
+from tallystick.integrations._adapter.tool_variables import variables_of
 from tallystick.runs.call_identity.identity import TURN_KEY, stored_label
 from tallystick.runs.call_identity.origin import argument_digests
 from tallystick.runs.history import StoredCall

@@ -7,7 +7,7 @@ from functools import cached_property
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.call_names import place_digest
+from tallystick.integrations._adapter.call_names import place_digest
 from tallystick.runs.call_identity.identity import call_name
 from tallystick.runs.call_identity.labels import APPROVAL
 from tallystick.runs.history import StoredCall

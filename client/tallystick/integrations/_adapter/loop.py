@@ -21,31 +21,31 @@ from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON, encode
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid
-from tallystick.integrations._loops.approved_defaults import ApprovedCall, Schema, schema_text
-from tallystick.integrations._loops.call_names import first_call_name, place_digest
-from tallystick.integrations._loops.cut_calls import has_model_budget, warn_of_lost_calls
-from tallystick.integrations._loops.ends import (
+from tallystick.integrations._adapter.approved_defaults import ApprovedCall, Schema, schema_text
+from tallystick.integrations._adapter.call_names import first_call_name, place_digest
+from tallystick.integrations._adapter.cut_calls import has_model_budget, warn_of_lost_calls
+from tallystick.integrations._adapter.ends import (
     LoopEnd,
     ending_in_order,
     forget_ends_before_retry,
     is_cut_for_good,
 )
-from tallystick.integrations._loops.errors import is_outage
-from tallystick.integrations._loops.inputs import LoopInput
-from tallystick.integrations._loops.late_results import OpenCall, call_blocking, collect_outcomes
-from tallystick.integrations._loops.missed_turns import MissedTurns
-from tallystick.integrations._loops.moved_keys import has_taken_key
-from tallystick.integrations._loops.options import (
+from tallystick.integrations._adapter.errors import is_outage
+from tallystick.integrations._adapter.inputs import LoopInput
+from tallystick.integrations._adapter.late_results import OpenCall, call_blocking, collect_outcomes
+from tallystick.integrations._adapter.missed_turns import MissedTurns
+from tallystick.integrations._adapter.moved_keys import has_taken_key
+from tallystick.integrations._adapter.options import (
     ONE_ATTEMPT,
     LoopOptions,
 )
-from tallystick.integrations._loops.parallel_tools import ParallelTools
-from tallystick.integrations._loops.races import check_race, take_count
-from tallystick.integrations._loops.remembered_end import RememberedEnd
-from tallystick.integrations._loops.reruns import Reruns
-from tallystick.integrations._loops.tool_calls import ToolCalls
-from tallystick.integrations._loops.tool_checks import call_checked
-from tallystick.integrations._loops.tool_portal import ToolPortal
+from tallystick.integrations._adapter.parallel_tools import ParallelTools
+from tallystick.integrations._adapter.races import check_race, take_count
+from tallystick.integrations._adapter.remembered_end import RememberedEnd
+from tallystick.integrations._adapter.reruns import Reruns
+from tallystick.integrations._adapter.tool_calls import ToolCalls
+from tallystick.integrations._adapter.tool_checks import call_checked
+from tallystick.integrations._adapter.tool_portal import ToolPortal
 from tallystick.runs.call import Call
 from tallystick.runs.call_identity.identity import call_key, call_name, call_parts
 from tallystick.runs.call_identity.labels import APPROVAL

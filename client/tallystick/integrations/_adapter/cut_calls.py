@@ -12,7 +12,7 @@ from typing import Final
 from tallystick._model.digests import digest_of
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, TallystickError
-from tallystick.integrations._loops.options import LoopOptions
+from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.runs.current import CURRENT
 from tallystick.runs.history import StoredCall
 from tallystick.runs.log import BEGIN_AFTER_S

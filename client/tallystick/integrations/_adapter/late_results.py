@@ -18,7 +18,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode
 from tallystick.errors import NotFound
-from tallystick.integrations._loops.ends import LoopEnd
+from tallystick.integrations._adapter.ends import LoopEnd
 from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.log import returning
 from tallystick.runs.notes import BEGUN

@@ -5,8 +5,8 @@ from __future__ import annotations
 from tallystick._connection.calls import REFUSE_WRITE
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.call_names import first_call_name, place_digest
-from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._adapter.call_names import first_call_name, place_digest
+from tallystick.integrations._adapter.loop import Loop
 from tallystick.runs.call_identity.identity import call_name
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.scope import Scope, outside_runs

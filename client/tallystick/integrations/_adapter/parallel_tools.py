@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from tallystick._warnings import WarningCode
 from tallystick.errors import TallystickError
-from tallystick.integrations._loops.ends import is_cut_for_good
+from tallystick.integrations._adapter.ends import is_cut_for_good
 from tallystick.runs.call_identity.identity import function_in
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.runs.retries.failures import cancels_of_task, is_own_cancel

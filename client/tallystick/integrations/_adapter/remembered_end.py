@@ -8,7 +8,7 @@ from tallystick._frameworks import ends_loop, is_exceeded_limit
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, TallystickError
-from tallystick.integrations._loops.tool_calls import ToolCalls
+from tallystick.integrations._adapter.tool_calls import ToolCalls
 from tallystick.runs.call_identity.labels import APPROVAL
 from tallystick.runs.errors.stored_errors import rebuilt_error, stored_error
 from tallystick.runs.notes import BEGUN

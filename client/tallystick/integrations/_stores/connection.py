@@ -25,7 +25,7 @@ from tallystick._model.names import MANAGED_PREFIXES
 from tallystick._shared.calls import calls_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
-from tallystick.integrations._store_mark import mark_prefix
+from tallystick.integrations._stores.store_mark import mark_prefix
 from tallystick.runs.current import CURRENT, IN_ADAPTER
 from tallystick.runs.dry_runs import is_dry_run
 from tallystick.sync import SyncClient

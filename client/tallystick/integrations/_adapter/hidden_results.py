@@ -7,7 +7,7 @@ from typing import Final, cast
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode
-from tallystick.integrations._loops.loop import Loop
+from tallystick.integrations._adapter.loop import Loop
 from tallystick.runs.notes import BEGUN
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope

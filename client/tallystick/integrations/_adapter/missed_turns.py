@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from tallystick._model.digests import digest_of
 from tallystick._model.divergence import Divergence
 from tallystick._model.json import JSON
-from tallystick.integrations._loops.ends import is_cut_for_good
+from tallystick.integrations._adapter.ends import is_cut_for_good
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.workflows.execution import execution_of
 

@@ -22,8 +22,8 @@ from tallystick import ops
 from tallystick._model.json import JSON, dumps, pointer
 from tallystick._model.log import Operation
 from tallystick.errors import NotFound, QuotaExceeded, Reason, Refused
-from tallystick.integrations._attempts import read_and_write
-from tallystick.integrations._values import pack, pack_all, payloads_of, redacted_for_run, unpack, unpack_all
+from tallystick.integrations._stores.attempts import read_and_write
+from tallystick.integrations._stores.values import pack, pack_all, payloads_of, redacted_for_run, unpack, unpack_all
 
 if TYPE_CHECKING:
     from tallystick._client import Client

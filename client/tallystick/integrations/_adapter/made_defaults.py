@@ -20,8 +20,8 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.serialize import check_no_masked_secret, is_model, parts_of, sorted_keys, stored_fields, to_json
 from tallystick._warnings import WarningCode
-from tallystick.integrations._loops.approved_defaults import Schema, omits_marked_field, unstated_defaults
-from tallystick.integrations._loops.loop import Loop, model_output_digest
+from tallystick.integrations._adapter.approved_defaults import Schema, omits_marked_field, unstated_defaults
+from tallystick.integrations._adapter.loop import Loop, model_output_digest
 from tallystick.runs.notes import DEFAULTS, DIVERGED
 from tallystick.runs.scope import Scope
 from tallystick.runs.serialization.shapes import class_with_renamed_field, marked_like

@@ -9,9 +9,9 @@ from typing import Any, Final, cast
 from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode
 from tallystick.errors import Invalid, Reason
-from tallystick.integrations._loops.agent_context import change_error, check_skipped, find_change, snapshot
-from tallystick.integrations._loops.moved_keys import check_first_key, check_own_key
-from tallystick.integrations._loops.tool_variables import ToolVariables, check_skipped_tool
+from tallystick.integrations._adapter.agent_context import change_error, check_skipped, find_change, snapshot
+from tallystick.integrations._adapter.moved_keys import check_first_key, check_own_key
+from tallystick.integrations._adapter.tool_variables import ToolVariables, check_skipped_tool
 from tallystick.runs.call_identity.identity import ASK, EVENT_WAITS
 from tallystick.runs.current import CURRENT
 from tallystick.runs.refusals import refusal as new_refusal

@@ -13,7 +13,7 @@ from typing import Any, Final
 from tallystick._inspection.closures import captured, file_of
 from tallystick._model.json import JSON
 from tallystick._util.library_files import is_of_library
-from tallystick.integrations._loops.agent_context import data_digest, hold_for_loss, is_cache
+from tallystick.integrations._adapter.agent_context import data_digest, hold_for_loss, is_cache
 from tallystick.runs.scope import Scope
 
 _HELPERS: Final = 20
