@@ -16,7 +16,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 
 ALLOWED: Final = {
     "client/tallystick/_inspection/": ".*",
-    "client/tallystick/integrations/langgraph/backlog.py": "currentframe|f_back|f_code|f_locals",
+    "client/tallystick/integrations/langgraph/saver/backlog.py": "currentframe|f_back|f_code|f_locals",
     # A node tunes the garbage collector of its own process.
     "node/tallystick_node/runtime/serving.py": "gc",
     "node/tallystick_node/cli/fork_server.py": "gc",

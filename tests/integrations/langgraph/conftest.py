@@ -5,7 +5,8 @@ from contextlib import ExitStack
 import pytest
 
 from tallystick._connection.calls import Calls
-from tallystick.integrations.langgraph import TallystickSaver, backlog
+from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph.saver import backlog
 from tallystick.runs.pitfalls import warn_once
 from tallystick.testing import LocalCluster
 

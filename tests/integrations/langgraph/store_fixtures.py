@@ -5,7 +5,8 @@ import time
 import pytest
 
 import tallystick.sync
-from tallystick.integrations.langgraph import TallystickStore, store_records
+from tallystick.integrations.langgraph import TallystickStore
+from tallystick.integrations.langgraph.store import records as store_records
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from pydantic import BaseModel
 
 from tallystick import Invalid
-from tallystick.integrations.langgraph import allowed
+from tallystick.integrations.langgraph.saver import allowed
 from tests.integrations.langgraph.graphs import chain, delta_state, put, say, thread, values_of
 from tests.integrations.langgraph.test_loading import Cipher
 

@@ -17,7 +17,8 @@ from langgraph.pregel._loop import PregelLoop
 from langgraph.types import Command, interrupt
 
 from tallystick import Conflict, Unavailable
-from tallystick.integrations.langgraph import TallystickSaver, backlog, batches, in_flight, once
+from tallystick.integrations.langgraph import TallystickSaver, once
+from tallystick.integrations.langgraph.saver import backlog, batches, in_flight
 from tests.integrations.langgraph.graphs import Log, chain, delta_state, put, say, thread, values_of
 from tests.integrations.langgraph.test_refused_runs import elsewhere
 from tests.wait import until, until_sync

@@ -11,7 +11,7 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.types import Command, interrupt
 
 from tallystick._model.json import encode
-from tallystick.integrations.langgraph import checkpoints, state
+from tallystick.integrations.langgraph.saver import checkpoints, state
 from tests.integrations.langgraph.graphs import chain, chat, delta_state, put, say, thread, values_of
 
 pytestmark = pytest.mark.usefixtures("no_timer")

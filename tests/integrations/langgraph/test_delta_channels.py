@@ -9,7 +9,7 @@ from langgraph.channels.delta import DeltaChannel
 
 from tallystick import Denied, RetentionPolicy
 from tallystick.agents.agent import Agent
-from tallystick.integrations.langgraph import checkpoints, holds, runs
+from tallystick.integrations.langgraph.saver import checkpoints, holds, runs
 from tests.integrations.langgraph.graphs import chain, delta_state, everything, say, thread
 
 

@@ -24,8 +24,9 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 from pydantic import SecretStr
 
 from tallystick import Conflict, Invalid
-from tallystick.integrations.langgraph import aonce, effect_calls, once
-from tallystick.integrations.langgraph.names import effects_agent
+from tallystick.integrations.langgraph import aonce, once
+from tallystick.integrations.langgraph.effects import calls as effect_calls
+from tallystick.integrations.langgraph.saver.names import effects_agent
 from tests.integrations.langgraph.forks import run_program
 from tests.integrations.langgraph.graphs import Log, chain, everything, thread
 

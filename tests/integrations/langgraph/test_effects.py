@@ -12,8 +12,10 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 
 from tallystick import Conflict, Happened, Invalid, Reason, Unavailable
-from tallystick.integrations.langgraph import aonce, checkpoints, effects, once
-from tallystick.integrations.langgraph.batches import Sender
+from tallystick.integrations.langgraph import aonce, once
+from tallystick.integrations.langgraph.effects import once as effects
+from tallystick.integrations.langgraph.saver import checkpoints
+from tallystick.integrations.langgraph.saver.batches import Sender
 from tests.integrations.langgraph.forks import run_program
 from tests.integrations.langgraph.graphs import Log, chain, put, say, thread
 

@@ -6,7 +6,7 @@ import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 
 from tallystick.integrations.langgraph import run_graph
-from tallystick.integrations.langgraph.effect_inputs import content_digest, prompt_digest
+from tallystick.integrations.langgraph.effects.inputs import content_digest, prompt_digest
 from tests.integrations.loop_checks import PROGRAM
 from tests.integrations.made_defaults import results_of
 

@@ -16,7 +16,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from tallystick import Mutation
-from tallystick.integrations.langgraph import checkpoints, history, items, reading, values, writes
+from tallystick.integrations.langgraph.saver import checkpoints, history, items, reading, values, writes
 from tallystick.outbox.apply_operations import apply
 from tests.integrations.langgraph.graphs import checkpoint_of, everything, thread
 

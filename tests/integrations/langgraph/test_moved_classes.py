@@ -4,7 +4,7 @@ import ormsgpack
 import pytest
 from langgraph.checkpoint.serde.jsonplus import EXT_CONSTRUCTOR_KW_ARGS, JsonPlusSerializer
 
-import tallystick.integrations.langgraph.saver  # noqa: F401 - It makes the former modules known.
+import tallystick.integrations.langgraph.saver.saver  # noqa: F401 - It makes the former modules known.
 from tallystick.steps import Happened, StepError
 
 

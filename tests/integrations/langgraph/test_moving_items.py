@@ -10,7 +10,7 @@ from langgraph.store.postgres import AsyncPostgresStore, PostgresStore
 from langgraph.store.sqlite import AsyncSqliteStore, SqliteStore
 
 from tallystick.integrations.langgraph import acopy_items, copy_items
-from tallystick.integrations.langgraph.store_records import to_us
+from tallystick.integrations.langgraph.store.records import to_us
 from tests.bench.savers import postgres
 from tests.integrations.langgraph import store_fixtures
 

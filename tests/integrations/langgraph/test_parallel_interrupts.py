@@ -24,7 +24,7 @@ LOOKUP_S = 1
 @pytest.mark.parametrize("is_blocking", [True, False])
 @pytest.mark.parametrize("settle_s", [60, 0])
 async def test_they_are_refused_however_late_the_second_comes(tmp_path, monkeypatch, is_blocking, settle_s):
-    monkeypatch.setattr("tallystick.integrations.langgraph.graph_settling.SETTLE_S", settle_s)
+    monkeypatch.setattr("tallystick.integrations.langgraph.adapter.settling.SETTLE_S", settle_s)
     has_interrupted = threading.Event()
 
     def look_up(order):

@@ -17,7 +17,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 from tallystick import Invalid, NotFound
-from tallystick.integrations.langgraph import interrupts
+from tallystick.integrations.langgraph.saver import interrupts
 from tests.integrations.langgraph.graphs import Log, chain, say, thread
 from tests.wait import until
 

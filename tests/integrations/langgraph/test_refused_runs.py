@@ -12,7 +12,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 from tallystick import Conflict
-from tallystick.integrations.langgraph import checkpoints, in_flight, runs
+from tallystick.integrations.langgraph.saver import checkpoints, in_flight, runs
 from tests.integrations.langgraph.graphs import chain, delta_state, say, thread
 from tests.wait import until_sync
 

@@ -9,7 +9,8 @@ from langgraph.types import Command, interrupt
 
 from tallystick import AlreadyExists, Compacted, Invalid, Unavailable, ops
 from tallystick.agents.agent import Agent
-from tallystick.integrations.langgraph import once, removal
+from tallystick.integrations.langgraph import once
+from tallystick.integrations.langgraph.saver import removal
 from tests.integrations.langgraph.graphs import chain, delta_state, everything, put, say, thread, values_of
 
 

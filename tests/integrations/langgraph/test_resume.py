@@ -14,7 +14,8 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 from tallystick import Conflict, Invalid, NotFound, connect
-from tallystick.integrations.langgraph import TallystickSaver, claims
+from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph.saver import claims
 from tests.integrations.langgraph.graphs import Log, chain, delta_state, say, thread
 from tests.wait import until, until_sync
 

@@ -360,7 +360,7 @@ async def test_a_tool_that_is_removed_during_its_approval_fails_the_check_and_th
 
 
 async def test_an_error_does_not_wait_for_a_tool_that_begins_to_ask_beside_it(ann, monkeypatch):
-    monkeypatch.setattr("tallystick.integrations.langgraph.graph_settling.SETTLE_S", 3600)
+    monkeypatch.setattr("tallystick.integrations.langgraph.adapter.settling.SETTLE_S", 3600)
     has_failed = asyncio.Event()
 
     @tool
@@ -381,7 +381,7 @@ async def test_an_error_does_not_wait_for_a_tool_that_begins_to_ask_beside_it(an
 
 
 async def test_a_tool_that_outlasts_the_wait_of_an_error_leaves_a_warning(ann, monkeypatch):
-    monkeypatch.setattr("tallystick.integrations.langgraph.graph_settling.SETTLE_S", 0)
+    monkeypatch.setattr("tallystick.integrations.langgraph.adapter.settling.SETTLE_S", 0)
 
     @tool
     async def broken() -> None:

@@ -17,8 +17,8 @@ from langgraph.store.sqlite import SqliteStore
 import tallystick
 from tallystick import Invalid, ops
 from tallystick.integrations.langgraph import TallystickStore
-from tallystick.integrations.langgraph.store_records import name_of
-from tallystick.integrations.langgraph.store_writes import ATOMIC_WRITES, KEPT_WRITES
+from tallystick.integrations.langgraph.store.records import name_of
+from tallystick.integrations.langgraph.store.writes import ATOMIC_WRITES, KEPT_WRITES
 from tests.integrations.langgraph import store_fixtures
 from tests.integrations.langgraph.store_fixtures import keys
 

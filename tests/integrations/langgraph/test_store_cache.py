@@ -6,7 +6,8 @@ import pytest
 from langgraph.store.base import PutOp
 
 from tallystick._connection.calls import Calls
-from tallystick.integrations.langgraph import TallystickStore, store_listings
+from tallystick.integrations.langgraph import TallystickStore
+from tallystick.integrations.langgraph.store import listings as store_listings
 from tests.cluster.harness.access import AccessCluster, grant
 from tests.integrations.langgraph import store_fixtures
 from tests.integrations.langgraph.store_fixtures import keys

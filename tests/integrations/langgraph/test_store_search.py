@@ -10,8 +10,8 @@ from langgraph.store.base import PutOp
 from langgraph.store.memory import InMemoryStore
 
 from tallystick import Invalid, ops
-from tallystick.integrations.langgraph import store_listings
-from tallystick.integrations.langgraph.store_records import name_of, now_us
+from tallystick.integrations.langgraph.store import listings as store_listings
+from tallystick.integrations.langgraph.store.records import name_of, now_us
 from tests.integrations.langgraph import store_fixtures
 from tests.integrations.langgraph.store_fixtures import keys
 
@@ -107,7 +107,7 @@ def test_vectors_of_another_length_are_refused(make_store):
 def test_an_index_needs_numpy_and_cosine(make_store, monkeypatch):
     with pytest.raises(ValueError, match="cosine"):
         make_store(index=index(distance_type="l2"))
-    monkeypatch.delitem(sys.modules, "tallystick.integrations.langgraph.store_ranking")
+    monkeypatch.delitem(sys.modules, "tallystick.integrations.langgraph.store.ranking")
     monkeypatch.setitem(sys.modules, "numpy", None)
     with pytest.raises(ImportError, match="pip install numpy"):
         make_store(index=index())

@@ -7,9 +7,9 @@ import pytest
 from langgraph.store.base import PutOp
 
 import tallystick
-from tallystick.integrations.langgraph import store_writes
-from tallystick.integrations.langgraph.store_reads import heads
-from tallystick.integrations.langgraph.store_writes import KEPT_WRITES
+from tallystick.integrations.langgraph.store import writes as store_writes
+from tallystick.integrations.langgraph.store.reads import heads
+from tallystick.integrations.langgraph.store.writes import KEPT_WRITES
 from tests.integrations.langgraph import store_fixtures
 from tests.integrations.langgraph.store_fixtures import keys
 from tests.wait import until_sync

@@ -11,7 +11,7 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
-from tallystick.integrations.langgraph import backlog
+from tallystick.integrations.langgraph.saver import backlog
 from tests.integrations.langgraph.forks import run_program
 from tests.integrations.langgraph.graphs import Log, chain, say, thread
 from tests.integrations.langgraph.test_batches import KINDS, invoke

@@ -9,7 +9,7 @@ import pytest
 from langgraph.checkpoint.serde.types import ERROR
 
 from tallystick import Conflict
-from tallystick.integrations.langgraph import history
+from tallystick.integrations.langgraph.saver import history
 from tests.integrations.langgraph.graphs import chain, checkpoint_of, everything, put, say, thread, values_of
 
 NODES = 3

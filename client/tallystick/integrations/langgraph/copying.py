@@ -34,12 +34,12 @@ from tallystick._model.names import unquote
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Invalid
 from tallystick.integrations._stores.connection import Connected, Connection, Work
-from tallystick.integrations.langgraph.configs import checkpoint_id_of, parent_id
-from tallystick.integrations.langgraph.names import Names
-from tallystick.integrations.langgraph.saver import TallystickSaver, parts_of
-from tallystick.integrations.langgraph.store import TallystickStore, as_json, checked_op
-from tallystick.integrations.langgraph.store_records import HEAD, read_head, to_us
-from tallystick.integrations.langgraph.store_writes import ATOMIC_WRITES
+from tallystick.integrations.langgraph.saver.configs import checkpoint_id_of, parent_id
+from tallystick.integrations.langgraph.saver.names import Names
+from tallystick.integrations.langgraph.saver.saver import TallystickSaver, parts_of
+from tallystick.integrations.langgraph.store.records import HEAD, read_head, to_us
+from tallystick.integrations.langgraph.store.store import TallystickStore, as_json, checked_op
+from tallystick.integrations.langgraph.store.writes import ATOMIC_WRITES
 
 AT_ONCE: Final = 8
 """The default number of threads that are copied at a time."""

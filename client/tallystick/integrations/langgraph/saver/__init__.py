@@ -1,0 +1,1 @@
+"""`TallystickSaver`: the checkpointer. Begin with `saver.py`."""

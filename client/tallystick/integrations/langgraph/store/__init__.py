@@ -1,0 +1,1 @@
+"""`TallystickStore`: LangGraph's store for data that threads share. Begin with `store.py`."""
