@@ -9,7 +9,7 @@ import pytest
 
 from tallystick.testing.ports import FreeAddresses
 from tallystick_node.config.parsers import split_address
-from tallystick_node.web.health import HealthServer
+from tallystick_node.monitoring.health import HealthServer
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from websockets.asyncio.server import ServerConnection, serve
 
 from tallystick._connection.tls import TLS, ssl_context
 from tallystick_node.config.values import TLSConfig
-from tallystick_node.web.server import _actor, _ssl
+from tallystick_node.runtime.yjs_and_metrics_port import _actor, _ssl
 from tests.unit.client.rpc.test_tls import self_signed
 
 

@@ -28,8 +28,8 @@ from tallystick_node.cli.output import write_json
 from tallystick_node.cli.python_objects import load_workflows
 from tallystick_node.cli.reload import Reloader
 from tallystick_node.cli.worker_options import export_spans, secrets_options
+from tallystick_node.monitoring.health import HealthServer
 from tallystick_node.runtime.logs import JsonFormatter, TextFormatter
-from tallystick_node.web.health import HealthServer
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _KILLED_BY: Final = 128

@@ -90,7 +90,7 @@ if TYPE_CHECKING:
 
     from tallystick_node.backups.create import Backups
     from tallystick_node.contexts.runtime import ContextRuntime
-    from tallystick_node.web.server import WebServer
+    from tallystick_node.runtime.yjs_and_metrics_port import WebServer
 
 
 class NodeParts:
@@ -391,9 +391,9 @@ class NodeParts:
     def _web_server(self) -> WebServer:
         # Imported here, so that a node without an HTTP port starts without the modules that only the port needs.
         from tallystick_node.contexts.yjs.room import HubRooms
-        from tallystick_node.web.metrics import Metrics, NodeSources
-        from tallystick_node.web.run_metrics import workflow_metrics
-        from tallystick_node.web.server import WebServer
+        from tallystick_node.monitoring.metrics import Metrics, NodeSources
+        from tallystick_node.monitoring.run_metrics import workflow_metrics
+        from tallystick_node.runtime.yjs_and_metrics_port import WebServer
 
         contexts = self.contexts.get()
         sources = NodeSources(

@@ -136,7 +136,7 @@ async def _health_checks(config: NodeConfig, signals: _Signals) -> AsyncIterator
     if config.health_address is None:
         yield
         return
-    from tallystick_node.web.health import HealthServer  # imported here, since only this port needs it
+    from tallystick_node.monitoring.health import HealthServer  # imported here, since only this port needs it
 
     server = HealthServer(lambda: signals.node is not None and signals.node.is_ready)
     await server.start(config.health_address)

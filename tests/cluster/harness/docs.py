@@ -38,7 +38,7 @@ import tallystick
 from tallystick_node.cli import main as cli
 from tallystick_node.config.loading import load
 from tallystick_node.config.settings import SETTINGS
-from tallystick_node.web.server import room_of
+from tallystick_node.runtime.yjs_and_metrics_port import room_of
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTED_ENDPOINTS: Final = "127.0.0.1:7420,127.0.0.1:7430,127.0.0.1:7440"

@@ -2,7 +2,7 @@
 
 from websockets.exceptions import InvalidHeaderFormat
 
-from tallystick_node.web.server import _wire_log
+from tallystick_node.runtime.yjs_and_metrics_port import _wire_log
 
 
 def test_a_failed_handshake_is_logged_without_its_headers(caplog):

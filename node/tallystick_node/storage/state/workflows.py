@@ -27,12 +27,12 @@ from tallystick_node.storage.limits import COUNTED_WORKFLOWS
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.due_rows import DUE_SCHEDULES
-from tallystick_node.storage.state.due_work import DueWork
 from tallystick_node.storage.state.inboxes import Inboxes
 from tallystick_node.storage.state.run_listings import RunListings
 from tallystick_node.storage.state.run_output import RunOutput
 from tallystick_node.storage.state.run_tags import OWNED_TAG_TABLES, SCHEDULE_COLUMNS, tag_rows
 from tallystick_node.storage.state.run_waits import LINKS, RunWaits
+from tallystick_node.storage.state.timers_and_queued_runs import DueWork
 from tallystick_node.storage.state.workflow_rows import AGENT, IN_QUEUE, QUEUE_ORDER, WorkerNews
 from tallystick_node.storage.state.workflow_schema import TABLES_OF_AGENTS, TABLES_OF_RUNS
 

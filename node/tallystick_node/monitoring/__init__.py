@@ -1,0 +1,1 @@
+"""The health checks and the Prometheus metrics of a node."""
