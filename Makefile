@@ -147,12 +147,12 @@ released: setup   ## programs, data and nodes of each release work with this ver
 	tests/released/run $(BIN)/python
 
 counts: setup   ## the Python calls, commands, syncs and SQL statements of one run, for each process; CASES=busy
-	$(BIN)/python -m tests.bench.counts $(CASES)
+	$(BIN)/python -m tests.benchmarks.counts $(CASES)
 
 BENCH_FLAGS := $(if $(QUICK),--quick) $(if $(WRITE),--write)
 bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes them there, QUICK=1 is short
-	$(BIN)/python -m tests.bench $(BENCH_FLAGS)
-	$(BIN)/python -m tests.bench --contexts $(BENCH_FLAGS)
+	$(BIN)/python -m tests.benchmarks $(BENCH_FLAGS)
+	$(BIN)/python -m tests.benchmarks --contexts $(BENCH_FLAGS)
 
 LIBRARIES ?= build/libraries
 $(LIBRARIES)/.installed: pyproject.toml tests/bench/libraries/requirements.txt
@@ -162,24 +162,24 @@ $(LIBRARIES)/.installed: pyproject.toml tests/bench/libraries/requirements.txt
 
 LANGGRAPH = $$($(BIN)/python -m tests.integrations langgraph --versions newest --install)
 bench-peers: setup   ## in turns with etcd, LangGraph's savers and libraries on SQLite; needs etcd-server and postgresql; WRITE=1, QUICK=1, ONLY=writes, SAVERS=pairs-1
-	$(if $(SAVERS),,$(BIN)/python -m tests.bench.peers $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY)))
-	$(if $(ONLY),,$(LANGGRAPH) -m tests.bench.savers $(BENCH_FLAGS) $(if $(SAVERS),--only $(SAVERS)))
+	$(if $(SAVERS),,$(BIN)/python -m tests.benchmarks.peers $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY)))
+	$(if $(ONLY),,$(LANGGRAPH) -m tests.benchmarks.savers $(BENCH_FLAGS) $(if $(SAVERS),--only $(SAVERS)))
 	$(if $(ONLY)$(SAVERS),,$(MAKE) bench-embedded)
 
 bench-embedded: $(LIBRARIES)/.installed   ## the last part of bench-peers: a folder in turns with DBOS and SqliteSaver; WRITE=1, QUICK=1, ONLY=turns
-	$(LIBRARIES)/bin/python -m tests.bench.embedded $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
+	$(LIBRARIES)/bin/python -m tests.benchmarks.embedded $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
 
 savers-table: setup   ## LangGraph's savers under faults, for docs/integrations/savers.md; needs postgresql; WRITE=1
-	$(LANGGRAPH) -m tests.bench.savers.table $(if $(WRITE),--write)
+	$(LANGGRAPH) -m tests.benchmarks.savers.table $(if $(WRITE),--write)
 
 bench-libraries: $(LIBRARIES)/.installed   ## one agent with Tallystick, DBOS and LangGraph, killed and continued, in an environment of its own
-	$(LIBRARIES)/bin/python -m tests.bench.libraries
+	$(LIBRARIES)/bin/python -m tests.benchmarks.libraries
 
 bench-workflows: $(LIBRARIES)/.installed   ## workflows in turns with DBOS, Restate and Temporal; needs postgresql; WRITE=1, QUICK=1, ONLY='start runs'
-	$(LIBRARIES)/bin/python -m tests.bench.workflows $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
+	$(LIBRARIES)/bin/python -m tests.benchmarks.workflows $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
 
 bench-http: setup   ## the HTTP API in turns with the Python client, and 1,000 streams; WRITE=1
-	$(BIN)/python -m tests.bench.http_api $(if $(WRITE),--write)
+	$(BIN)/python -m tests.benchmarks.http_api $(if $(WRITE),--write)
 
 chaos: setup   ## random faults under load for MINUTES, every answer judged
 	$(BIN)/python -m tests.chaos --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED)) $(if $(OUT),--out $(OUT))

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests.bench.machine import describe
+from tests.benchmarks.machine import describe
 from tests.chaos import report
 from tests.chaos.run import Chaos
 from tests.cluster.harness.recorded_page import write_table

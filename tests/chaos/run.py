@@ -20,7 +20,7 @@ from tallystick import Client, Consistency
 from tallystick.testing import Observation, check_agreement, check_convergence
 from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.wait import eventually
-from tests.bench.processes import rss_bytes
+from tests.benchmarks.processes import rss_bytes
 from tests.chaos.eraser import Eraser
 from tests.chaos.generations import Generations
 from tests.chaos.judge import Judge

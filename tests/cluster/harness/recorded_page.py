@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.bench.machine import describe
+from tests.benchmarks.machine import describe
 
 PAGE: Final = Path(__file__).resolve().parents[3] / "docs" / "reference" / "measurements.md"
 _LIBRARIES: Final = ("servers", "peers", "savers")

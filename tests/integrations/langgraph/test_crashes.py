@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tallystick.integrations.langgraph import TallystickSaver
-from tests.bench.savers import subjects
+from tests.benchmarks.savers import subjects
 from tests.integrations.langgraph.graphs import thread
 
 NODES = 3

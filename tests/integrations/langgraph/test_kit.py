@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tallystick.testing.savers import SCENARIOS, Outcome, Server, check_saver
-from tests.bench.savers import subjects
+from tests.benchmarks.savers import subjects
 from tests.integrations.langgraph import broken_savers as savers
 
 OF_SERVERS = ("node_cut_off", "node_killed", "server_restart")

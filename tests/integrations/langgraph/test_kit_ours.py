@@ -4,7 +4,7 @@ import pytest
 
 import tallystick.sync
 from tallystick.testing.savers import Outcome, check_saver
-from tests.bench.savers import subjects
+from tests.benchmarks.savers import subjects
 
 NODES = 3
 

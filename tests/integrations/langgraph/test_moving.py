@@ -27,7 +27,7 @@ from langgraph.types import interrupt
 
 from tallystick import Invalid, Unavailable
 from tallystick.integrations.langgraph import acopy_threads, alist_threads, copy_threads, copying, list_threads
-from tests.bench.savers import postgres
+from tests.benchmarks.savers import postgres
 from tests.integrations.langgraph.graphs import chain, delta_state, put, say, thread, values_of
 
 

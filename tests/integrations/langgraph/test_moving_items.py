@@ -11,7 +11,7 @@ from langgraph.store.sqlite import AsyncSqliteStore, SqliteStore
 
 from tallystick.integrations.langgraph import acopy_items, copy_items
 from tallystick.integrations.langgraph.store.records import to_us
-from tests.bench.savers import postgres
+from tests.benchmarks.savers import postgres
 from tests.integrations.langgraph import store_fixtures
 
 make_store, store, clock = store_fixtures.make_store, store_fixtures.store, store_fixtures.clock

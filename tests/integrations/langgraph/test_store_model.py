@@ -9,7 +9,7 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 
-from tests.bench.savers import postgres
+from tests.benchmarks.savers import postgres
 from tests.integrations.langgraph import store_fixtures
 
 make_store, store = store_fixtures.make_store, store_fixtures.store

@@ -1,1 +1,0 @@
-"""A store in a folder beside DBOS on SQLite and LangGraph's `SqliteSaver`: `python -m tests.bench.embedded`."""

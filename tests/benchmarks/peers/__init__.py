@@ -1,0 +1,1 @@
+"""Tallystick and etcd side by side: `python -m tests.benchmarks.peers` (or `make bench-peers`). Linux only."""
