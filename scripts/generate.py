@@ -31,7 +31,7 @@ def generate_proto(out: Path) -> None:
 
 def generate_sync(out: Path) -> None:
     """Writes the blocking client and the blocking cluster, derived from the signatures of the asyncio ones."""
-    scripts = dict.fromkeys(("sync.py", "_blocking/twins.py", "_blocking/context_twins.py"), "generate_sync")
+    scripts = dict.fromkeys(("sync.py", "_generated/twins.py", "_generated/context_twins.py"), "generate_sync")
     for name, script in {**scripts, "testing/sync_cluster.py": "generate_sync_cluster"}.items():
         command = [sys.executable, "-m", f"scripts.{script}", name]
         text = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout

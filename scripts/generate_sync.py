@@ -112,8 +112,8 @@ OWNER: Final = "Client"
 FACTORY: Final = ("tallystick._connect", "connect")
 
 FRONT: Final = "sync.py"
-TWINS: Final = "_blocking/twins.py"
-CONTEXT_TWINS: Final = "_blocking/context_twins.py"
+TWINS: Final = "_generated/twins.py"
+CONTEXT_TWINS: Final = "_generated/context_twins.py"
 """The twins of contexts are apart, since they need pycrdt, which takes a while to import."""
 FILES: Final = (FRONT, TWINS, CONTEXT_TWINS)
 

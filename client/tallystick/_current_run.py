@@ -118,7 +118,7 @@ def _agent_of_thread(scope: Scope) -> object:
         return of_tool()
     if not (scope.inside and scope.run.is_async_workflow and isinstance(scope.run.given_agent, Agent)):
         return scope.run.given_agent
-    from tallystick._blocking.twins import SyncAgent  # It is slow to import, and async steps don't need it.
+    from tallystick._generated.twins import SyncAgent  # It is slow to import, and async steps don't need it.
 
     return SyncAgent(BorrowedPortal(scope.run.loop), scope.run.given_agent)
 

@@ -25,7 +25,9 @@ from tallystick._connect import DEFAULT_TIMEOUT_S
 from tallystick._model.consistency import Consistency
 
 if TYPE_CHECKING:
-    from tallystick._blocking.context_twins import (
+    from tallystick._blocking.portal import SyncIterator
+    from tallystick._connection.tls import TLS
+    from tallystick._generated.context_twins import (
         SyncBoardView,
         SyncClaim,
         SyncContext,
@@ -40,8 +42,7 @@ if TYPE_CHECKING:
         SyncTextView,
         SyncTransaction,
     )
-    from tallystick._blocking.portal import SyncIterator
-    from tallystick._blocking.twins import (
+    from tallystick._generated.twins import (
         SyncAccess,
         SyncAgent,
         SyncAppendStream,
@@ -64,7 +65,6 @@ if TYPE_CHECKING:
         SyncTurn,
         SyncWorker,
     )
-    from tallystick._connection.tls import TLS
     from tallystick.schemas.known_schemas import SchemaKnowledge
     from tallystick.secrets.sources import SecretSource
     from tallystick.secrets.subject_keys import SubjectKeys
@@ -161,7 +161,7 @@ def connect(
         record_requests=record_requests,
     )
     from tallystick._blocking.portal import Portal
-    from tallystick._blocking.twins import SyncClient
+    from tallystick._generated.twins import SyncClient
 
     return SyncClient(Portal(), inner)
 
@@ -170,9 +170,9 @@ def __getattr__(name: str) -> object:
     """Load a class when it is first needed, so that `connect` can start the node of a folder before that."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    twins = importlib.import_module("tallystick._blocking.twins")
+    twins = importlib.import_module("tallystick._generated.twins")
     value: object = getattr(
-        twins if hasattr(twins, name) else importlib.import_module("tallystick._blocking.context_twins"), name
+        twins if hasattr(twins, name) else importlib.import_module("tallystick._generated.context_twins"), name
     )
     globals()[name] = value
     return value

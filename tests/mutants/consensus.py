@@ -9,8 +9,8 @@ from functools import partial
 from itertools import permutations
 from typing import Any, Final
 
+from tallystick._generated.peer_pb2 import AppendEntries
 from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import AppendEntries
 from tallystick_node.consensus import pysyncobj_patches
 from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.proposals import Refused, Undecided

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 from unittest.mock import patch
 
-from tallystick.peer.v1.peer_pb2 import RaftMessage
+from tallystick._generated.peer_pb2 import RaftMessage
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.sim.cluster import SimCluster
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from tallystick._generated.peer_pb2 import MemberChange
 from tallystick.errors import Invalid, NoLeader, Reason
-from tallystick.peer.v1.peer_pb2 import MemberChange
 from tallystick.v1 import cluster_pb2, cluster_pb2_grpc
 from tallystick_node.api import calls
 from tallystick_node.api.calls import Context

@@ -23,8 +23,8 @@ from typing import Final
 
 from tallystick import __version__
 from tallystick._common.shield import shield
+from tallystick._generated import worker_pb2
 from tallystick.errors import Corrupt, Overloaded, Reason, TallystickError, Unavailable
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.backups import file
 from tallystick_node.backups.limits import BACKUP_COPY_S, BACKUP_EDITS_S
 from tallystick_node.config.values import NodeConfig

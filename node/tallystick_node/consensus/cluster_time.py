@@ -22,7 +22,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick.peer.v1.peer_pb2 import Clocks, RaftMessage
+from tallystick._generated.peer_pb2 import Clocks, RaftMessage
 from tallystick_node.consensus.limits import (
     CLOCKS_AGREE_S,
     DISPUTE_WAIT_S,

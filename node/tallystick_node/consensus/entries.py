@@ -12,7 +12,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from msgspec import Struct
 
-from tallystick.log.v1 import log_pb2
+from tallystick._generated import log_pb2
 from tallystick_node.consensus.members import Members, from_proto
 
 ENTRY_FORMAT: Final = 1

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from tallystick.peer.v1.peer_pb2 import RaftMessage
+from tallystick._generated.peer_pb2 import RaftMessage
 from tallystick_node.consensus.members import Members
 
 

@@ -17,8 +17,8 @@ from typing import Final, Protocol
 
 from msgspec import Struct, field
 
+from tallystick._generated.peer_pb2 import MemberChange
 from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import MemberChange
 from tallystick_node.consensus.members import MAX_MEMBERS, Members, member_from_proto
 
 LEARNER_LAG_ENTRIES: Final = 1000

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick.log.v1 import log_pb2
+from tallystick._generated import log_pb2
 
 MAX_MEMBERS: Final = 16
 """Limit for voters and learners together, since the leader sends the entire log to each."""

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
+from tallystick._generated.peer_pb2 import Forward, ForwardedProposal, MemberChange, RaftMessage
 from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import Forward, ForwardedProposal, MemberChange, RaftMessage
 from tallystick_node.consensus.limits import (
     MAX_COMMAND_BYTES,
     MAX_ENTRY_PROPOSALS,

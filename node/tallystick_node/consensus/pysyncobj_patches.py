@@ -21,7 +21,7 @@ from pysyncobj.config import SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.version import VERSION
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, RaftMessage, VoteReply, VoteRequest
+from tallystick._generated.peer_pb2 import AppendEntries, RaftMessage, VoteReply, VoteRequest
 from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.tuning import Tuning
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, RaftMessage, TimeoutNow
+from tallystick._generated.peer_pb2 import AppendEntries, AppendReply, RaftMessage, TimeoutNow
 from tallystick_node.consensus.limits import COMMIT_NOTICE_S, LOST_LEADER_BEATS, STEP_DOWN_ELECTIONS, VOTE_PAUSE_S
 from tallystick_node.consensus.linearizable_reads import Read, ReadRounds
 from tallystick_node.consensus.log import RaftLog

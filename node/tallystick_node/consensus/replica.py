@@ -25,8 +25,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import (
+from tallystick._generated.peer_pb2 import (
     Forward,
     ForwardRefused,
     MemberChange,
@@ -34,6 +33,7 @@ from tallystick.peer.v1.peer_pb2 import (
     ReadReply,
     ReadRequest,
 )
+from tallystick.errors import Reason
 from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.entries import decode_entry, encode_commands, encode_members_entry
 from tallystick_node.consensus.interfaces import CommittedEntry, StateMachine

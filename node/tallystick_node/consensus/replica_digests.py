@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from tallystick.peer.v1.peer_pb2 import StateDigest
+from tallystick._generated.peer_pb2 import StateDigest
 from tallystick_node.consensus.members import Members
 
 MAX_REPORTED_INDEXES: Final = 8

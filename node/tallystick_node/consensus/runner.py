@@ -19,8 +19,8 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
+from tallystick._generated.peer_pb2 import MemberChange, RaftMessage
 from tallystick.errors import NoLeader, NotFound, Overloaded, Reason, TallystickError, Unavailable, Undecided, error_for
-from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
 from tallystick_node.consensus.interfaces import StateNotLoadedError, Transport
 from tallystick_node.consensus.limits import LOOP_SYNC_BYTES
 from tallystick_node.consensus.log import CommittedEntryLostError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Self
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2
 
 
 class ContextId(NamedTuple):

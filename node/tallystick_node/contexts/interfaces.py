@@ -8,9 +8,8 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 
 

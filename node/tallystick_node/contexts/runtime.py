@@ -10,10 +10,10 @@ from typing import Final, NoReturn
 from msgspec import Struct
 
 from tallystick._common.long_lived import LongLivedTasks
+from tallystick._generated import worker_pb2
+from tallystick._generated.worker_pb2 import Request
 from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import cluster_pb2
-from tallystick.worker.v1 import worker_pb2
-from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME
 from tallystick_node.contexts.hub.hub import DocumentHub

@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple, cast
 from google.protobuf.message import DecodeError, Message
 from msgspec.structs import replace
 
+from tallystick._generated import log_pb2
 from tallystick._model.fields import Fields, Rule
-from tallystick.log.v1 import log_pb2
 from tallystick.v1 import common_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.access import Checked

@@ -5,7 +5,7 @@ The fingerprint of the request is in the command by then, so a retry from anothe
 
 from __future__ import annotations
 
-from tallystick.log.v1 import log_pb2
+from tallystick._generated import log_pb2
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 

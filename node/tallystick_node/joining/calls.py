@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import grpc
 
-from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest
+from tallystick._generated.peer_pb2 import JoinReply, JoinRequest
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.grpc_setup import JOIN_METHOD, PEER_SERVICE, PeerCredentials, open_channel

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import grpc
 
-from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest
+from tallystick._generated.peer_pb2 import JoinReply, JoinRequest
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.host.interface import Host
 from tallystick_node.joining.calls import ask_to_join, serve_join

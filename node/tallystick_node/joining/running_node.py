@@ -9,8 +9,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from tallystick._generated.peer_pb2 import JoinReply, JoinRequest, MemberChange
 from tallystick.errors import TallystickError
-from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest, MemberChange
 from tallystick_node.config.parsers import read_endpoint, read_node_id
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Member

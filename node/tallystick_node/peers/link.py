@@ -20,7 +20,7 @@ from typing import Final
 import grpc
 
 from tallystick._common.cancellation import raise_if_cancelled
-from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
+from tallystick._generated.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
 from tallystick_node.host import periodic
 from tallystick_node.host.interface import Host

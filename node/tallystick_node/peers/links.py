@@ -13,7 +13,7 @@ from typing import Final, Protocol
 import grpc
 
 from tallystick._common.long_lived import LongLivedTasks
-from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
+from tallystick._generated.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
 from tallystick_node.consensus.members import Members
 from tallystick_node.host.interface import Host

@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2
 from tallystick_node.consensus.members import Members
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import LogEnd, PeerIdentity

@@ -16,7 +16,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from tallystick.peer.v1.peer_pb2 import Frame, RaftMessage
+from tallystick._generated.peer_pb2 import Frame, RaftMessage
 from tallystick_node.peers.limits import FRAME_BYTES, JOIN_BYTES, QUEUE_BYTES, QUEUE_MESSAGES
 
 MESSAGES_FIELD_TAG: Final = b"\x0a"

@@ -17,8 +17,8 @@ from typing import Final
 
 import grpc
 
-from tallystick.log.v1 import log_pb2
-from tallystick.peer.v1.peer_pb2 import LinkStatus
+from tallystick._generated import log_pb2
+from tallystick._generated.peer_pb2 import LinkStatus
 from tallystick_node.consensus.interfaces import Receiver
 from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import IncomingCounters, Refusal

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from tallystick._common.frames import FrameConnection, open_frames
-from tallystick.peer.v1.peer_pb2 import ContextReply, LinkStatus
+from tallystick._generated.peer_pb2 import ContextReply, LinkStatus
 from tallystick_node.config.parsers import split_address
 from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.peers.counters import Refusal

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tallystick.peer.v1.peer_pb2 import LinkStatus
+from tallystick._generated.peer_pb2 import LinkStatus
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.audit.log import open_audit
 from tallystick_node.access.authentication import make_authenticator

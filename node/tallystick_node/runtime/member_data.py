@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
+from tallystick._generated.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.members import Members, from_proto
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.host import periodic

@@ -20,8 +20,8 @@ import grpc
 
 from tallystick._common.long_lived import LongLivedTasks
 from tallystick._common.shield import shield
+from tallystick._generated.peer_pb2 import RaftMessage
 from tallystick.errors import NoLeader
-from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.api.call_stream import FramesAddress, server_context
 from tallystick_node.api.server import ServerTLS
 from tallystick_node.config.parsers import split_address

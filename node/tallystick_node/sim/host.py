@@ -17,7 +17,7 @@ from typing import Any, Final, Self, cast
 
 import grpc
 
-from tallystick.worker.v1.worker_pb2 import Response
+from tallystick._generated.worker_pb2 import Response
 from tallystick_node.consensus.sync_thread import SyncRunner
 from tallystick_node.contexts.documents.store import DocumentStore
 from tallystick_node.contexts.worker.supervisor import Supervisor

@@ -17,7 +17,7 @@ from typing import Final, cast
 
 from google.protobuf.message import Message
 
-from tallystick.worker.v1.worker_pb2 import Done, ListDocuments, Request, Response
+from tallystick._generated.worker_pb2 import Done, ListDocuments, Request, Response
 from tallystick_node.contexts.worker.limits import BATCH_REQUESTS
 from tallystick_node.contexts.worker.main import Handler, OpenHandler, open_up
 from tallystick_node.contexts.worker.open_documents import rename_damaged

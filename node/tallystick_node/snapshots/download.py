@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from tallystick._common.cancellation import raise_if_cancelled
 from tallystick._common.shield import shield
-from tallystick.peer.v1.peer_pb2 import SnapshotRequest
+from tallystick._generated.peer_pb2 import SnapshotRequest
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import FETCH_METHOD, PEER_SERVICE, PeerCredentials, open_channel

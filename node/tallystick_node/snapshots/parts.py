@@ -12,7 +12,7 @@ import hashlib
 from google.protobuf.message import DecodeError
 
 from tallystick._common.encryption.keys import KEY_BYTES
-from tallystick.peer.v1.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart
+from tallystick._generated.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart
 from tallystick_node.storage.encryption.data_keys import SALT_BYTES, FileKey
 
 

@@ -19,7 +19,7 @@ from typing import Final
 import grpc
 
 from tallystick._common.extras import install_advice
-from tallystick.peer.v1.peer_pb2 import SnapshotRequest
+from tallystick._generated.peer_pb2 import SnapshotRequest
 from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import Refusal, SnapshotCounters
 from tallystick_node.peers.grpc_setup import FETCH_METHOD, PEER_SERVICE

@@ -19,7 +19,7 @@ import pytest_asyncio
 import tallystick
 from tallystick import TLS, Consistency, Unavailable, ops
 from tallystick._common.encryption.pem import read_pem
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually
 from tallystick_node.peers.identity import PEER_VERSION

@@ -21,8 +21,8 @@ from opentelemetry.trace import Tracer
 import tallystick
 import tallystick.sync
 from tallystick import ops
+from tallystick._generated import log_pb2
 from tallystick.history import Chain
-from tallystick.log.v1 import log_pb2
 from tallystick.testing.ports import FreeAddresses
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits

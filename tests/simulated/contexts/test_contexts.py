@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from tallystick import Conflict, NotFound, Reason, Revision
+from tallystick._generated import worker_pb2
 from tallystick._model.json import JSON
 from tallystick.contexts import Change, ChangeKind, Refusal
 from tallystick.contexts.context import Context
 from tallystick.testing import SimCluster
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.sql_schema import FOLDER_NAME
 from tallystick_node.contexts.ids import ContextId

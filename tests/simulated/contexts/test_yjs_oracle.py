@@ -9,8 +9,8 @@ from typing import Final
 
 import pytest
 
+from tallystick._generated import worker_pb2
 from tallystick.testing import SimCluster
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tests.seeds.features.document_editing import EQUAL_S, NAME, Editor, EditRecords, Edits
 from tests.seeds.nemesis import Nemesis

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
+from tallystick._generated.peer_pb2 import MemberChange
 from tallystick.errors import AlreadyExists, NoLeader, NotFound, Reason, TallystickError
-from tallystick.peer.v1.peer_pb2 import MemberChange
 from tallystick.testing.ports import FreeAddresses
 from tallystick.v1 import cluster_pb2
 from tallystick_node.access.active_rules import ActiveRules

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import tallystick
+from tallystick._generated.peer_pb2 import MemberChange
 from tallystick.errors import (
     AlreadyExists,
     Invalid,
@@ -17,7 +18,6 @@ from tallystick.errors import (
     Unavailable,
     Undecided,
 )
-from tallystick.peer.v1.peer_pb2 import MemberChange
 from tallystick_node.consensus.members import Member
 from tests.unit.client.member_nodes import Says, member_nodes
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, RaftMessage
+from tallystick._generated.peer_pb2 import AppendEntries, AppendReply, RaftMessage
 from tallystick_node.consensus.cluster_time import ClusterClock
 
 START_S = 1_800_000_000.0

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, LogEntry, RaftMessage, VoteReply, VoteRequest
+from tallystick._generated.peer_pb2 import AppendEntries, AppendReply, LogEntry, RaftMessage, VoteReply, VoteRequest
 from tallystick_node.consensus import members as cluster
 from tallystick_node.consensus.entries import encode_commands
 from tallystick_node.consensus.interfaces import CommittedEntry

@@ -28,7 +28,7 @@ from functools import partial
 from itertools import permutations
 from typing import Final
 
-from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
+from tallystick._generated.peer_pb2 import MemberChange, RaftMessage
 from tallystick_node.consensus.members import Member as ClusterMember
 from tallystick_node.consensus.proposals import Applied, Refused
 from tallystick_node.consensus.replica import AddressedMessages, Outcome

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tallystick._generated.peer_pb2 import Clocks, Forward, ForwardedProposal, RaftMessage
 from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import Clocks, Forward, ForwardedProposal, RaftMessage
 from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.limits import FIRST_TIME_S
 from tallystick_node.consensus.proposals import Refused

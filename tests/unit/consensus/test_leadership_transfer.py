@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import RaftMessage, TimeoutNow
+from tallystick._generated.peer_pb2 import RaftMessage, TimeoutNow
 from tests.unit.consensus.helpers import TUNING, Group, Member
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallystick.peer.v1.peer_pb2 import AppendReply, RaftMessage, ReadRequest
+from tallystick._generated.peer_pb2 import AppendReply, RaftMessage, ReadRequest
 from tallystick_node.consensus.linearizable_reads import READ_RETRY_S, ReadRounds
 from tests.unit.consensus.helpers import Group, Member, append, bodies
 

@@ -10,7 +10,7 @@ import random
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, RaftMessage
+from tallystick._generated.peer_pb2 import AppendEntries, RaftMessage
 from tallystick_node.consensus.log import CommittedEntryLostError, RaftLog
 from tallystick_node.sim.disk import SimFiles
 from tallystick_node.storage.journal.journal import Journal

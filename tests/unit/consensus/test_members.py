@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tallystick._generated.peer_pb2 import MemberChange, RaftMessage
 from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
 from tallystick_node.consensus.entries import encode_members_entry
 from tallystick_node.consensus.member_changes import LEARNER_LAG_ENTRIES, LeaderView, NoFolders, apply_member_change
 from tallystick_node.consensus.members import MAX_MEMBERS, Members, decode_members

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 from pysyncobj.node import Node
 
-from tallystick.peer.v1.peer_pb2 import AppendReply, RaftMessage, VoteReply
+from tallystick._generated.peer_pb2 import AppendReply, RaftMessage, VoteReply
 from tallystick_node.consensus.pysyncobj_patches import UnknownMessageError, encode_message
 from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.replica import AddressedMessages, Replica

@@ -10,8 +10,8 @@ import random
 
 import pytest
 
+from tallystick._generated.peer_pb2 import AppendReply, Forward, ForwardedProposal, ForwardRefused, RaftMessage
 from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import AppendReply, Forward, ForwardedProposal, ForwardRefused, RaftMessage
 from tallystick_node.consensus.limits import MAX_COMMAND_BYTES, MAX_PENDING_PROPOSALS
 from tallystick_node.consensus.proposals import Applied, Proposal, Proposals, Refused, Undecided
 from tallystick_node.consensus.tuning import Tuning

@@ -11,8 +11,8 @@ from pathlib import Path
 import pysyncobj.pickle as engine_pickle
 import pytest
 
-from tallystick.log.v1.log_pb2 import Entry
-from tallystick.peer.v1.peer_pb2 import AppendEntries, LogEntry, RaftMessage
+from tallystick._generated.log_pb2 import Entry
+from tallystick._generated.peer_pb2 import AppendEntries, LogEntry, RaftMessage
 from tallystick_node.consensus.entries import UnreadableEntryError
 from tests.unit.consensus.helpers import Group, Member, append, data
 

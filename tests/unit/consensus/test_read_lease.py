@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage, TimeoutNow, VoteReply
+from tallystick._generated.peer_pb2 import MemberChange, RaftMessage, TimeoutNow, VoteReply
 from tallystick_node.config.settings import ELECTION_TIMEOUT_MIN_S
 from tallystick_node.consensus import members
 from tallystick_node.consensus.limits import READ_LEASE_S, VOTE_PAUSE_S

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import RaftMessage, StateDigest
+from tallystick._generated.peer_pb2 import RaftMessage, StateDigest
 from tallystick_node.consensus.members import Member as ClusterMember
 from tallystick_node.consensus.replica_digests import (
     DIGESTS_EVERY_S,

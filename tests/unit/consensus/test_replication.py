@@ -3,7 +3,7 @@
 import pytest
 from pysyncobj import SyncObj
 
-from tallystick.peer.v1.peer_pb2 import AppendReply, RaftMessage
+from tallystick._generated.peer_pb2 import AppendReply, RaftMessage
 from tallystick_node.consensus import send_window
 from tests.unit.consensus.helpers import TUNING, Group, Member, accepted, append
 

@@ -10,7 +10,7 @@ from copy import replace
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, RaftMessage
+from tallystick._generated.peer_pb2 import AppendEntries, RaftMessage
 from tallystick_node.consensus.interfaces import CommittedEntry
 from tallystick_node.consensus.proposals import Undecided
 from tests.unit.consensus.helpers import TUNING, Group, Member, append, bodies, install

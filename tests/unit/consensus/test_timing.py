@@ -7,7 +7,7 @@ from copy import replace
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import RaftMessage
+from tallystick._generated.peer_pb2 import RaftMessage
 from tallystick_node.consensus import send_window
 from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.replica import Replica

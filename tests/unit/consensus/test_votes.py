@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallystick.peer.v1.peer_pb2 import AppendReply, LogEntry, RaftMessage, TimeoutNow, VoteReply
+from tallystick._generated.peer_pb2 import AppendReply, LogEntry, RaftMessage, TimeoutNow, VoteReply
 from tallystick_node.consensus.entries import encode_members_entry
 from tests.unit.consensus.helpers import TUNING, Member, append, ask_vote, bodies, voters
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tallystick.worker.v1 import worker_pb2
+from tallystick._generated import worker_pb2
 from tallystick_node.contexts.interfaces import OnEarly, WorkerStatus
 from tallystick_node.contexts.runtime import StartedOnDemand
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import typing
 from copy import replace
 
-from tallystick.log.v1 import log_pb2
+from tallystick._generated import log_pb2
 from tallystick_node.core.access import Checked
 from tallystick_node.core.leases import ReleaseLease
 from tallystick_node.core.state_machine import COMMANDS, EVENTS, Event

@@ -6,8 +6,8 @@ from copy import replace
 
 import pytest
 
+from tallystick._generated import log_pb2
 from tallystick.errors import Invalid, Reason
-from tallystick.log.v1 import log_pb2
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchCommand, DeleteBranch, Fork, ForkTeam

@@ -15,7 +15,7 @@ from copy import replace
 from itertools import zip_longest
 from pathlib import Path
 
-from tallystick.log.v1 import log_pb2
+from tallystick._generated import log_pb2
 from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core.access import Checked, SetAccess
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion

@@ -8,8 +8,8 @@ from copy import replace
 import orjson
 import pytest
 
+from tallystick._generated import log_pb2
 from tallystick.errors import Invalid, Reason
-from tallystick.log.v1 import log_pb2
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand, StepRecord, StepStatus

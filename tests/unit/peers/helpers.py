@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from tallystick.peer.v1.peer_pb2 import AppendEntries, LogEntry, RaftMessage, VoteReply
+from tallystick._generated.peer_pb2 import AppendEntries, LogEntry, RaftMessage, VoteReply
 from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.peers.grpc_setup import SERVER_OPTIONS, PeerCredentials, read_peer_credentials
 from tallystick_node.peers.identity import LocalNode, certificate_name

@@ -10,7 +10,7 @@ from typing import cast
 import grpc
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import CompareContextsRequest
+from tallystick._generated.peer_pb2 import CompareContextsRequest
 from tallystick_node.contexts.replication.anti_entropy import Comparer
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.contexts.replication.outgoing_stream import ContextLink, LinkDependencies

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import MemberLog
-from tallystick.peer.v1.peer_pb2 import MemberLogs as Message
+from tallystick._generated.peer_pb2 import MemberLog
+from tallystick._generated.peer_pb2 import MemberLogs as Message
 from tallystick_node.consensus.members import Member, Members
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import LogEnd, PeerIdentity

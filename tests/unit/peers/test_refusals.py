@@ -11,7 +11,7 @@ import pytest
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
-from tallystick.peer.v1.peer_pb2 import Frame, LinkStatus, RaftMessage
+from tallystick._generated.peer_pb2 import Frame, LinkStatus, RaftMessage
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import CHANNEL_OPTIONS, PeerCredentials, name_override, peer_credentials
 from tallystick_node.peers.identity import PEER_VERSION, PeerIdentity

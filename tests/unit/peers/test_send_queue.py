@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import Frame, RaftMessage, VoteReply
+from tallystick._generated.peer_pb2 import Frame, RaftMessage, VoteReply
 from tallystick_node.peers.grpc_setup import BACKOFF_MAX_S, BACKOFF_MIN_S, Backoff
 from tallystick_node.peers.limits import FRAME_BYTES, JOIN_BYTES, QUEUE_BYTES
 from tallystick_node.peers.send_queue import (

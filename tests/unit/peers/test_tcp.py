@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from tallystick._common.frames import FrameConnection, open_frames
-from tallystick.peer.v1.peer_pb2 import Frame, LinkStatus
+from tallystick._generated.peer_pb2 import Frame, LinkStatus
 from tallystick_node.host import frame_server
 from tallystick_node.peers import tcp
 from tallystick_node.peers.counters import Refusal

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import grpc
 
-from tallystick.peer.v1.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart, SnapshotRequest
+from tallystick._generated.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart, SnapshotRequest
 from tallystick_node.peers.grpc_setup import FETCH_METHOD, PEER_SERVICE, SERVER_OPTIONS, PeerCredentials
 from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.snapshots.download import DownloadedSnapshot, Progress, SnapshotTimeouts, fetch_snapshot

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from tallystick.peer.v1.peer_pb2 import SnapshotHead, SnapshotPart
+from tallystick._generated.peer_pb2 import SnapshotHead, SnapshotPart
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import peer_credentials
 from tallystick_node.peers.identity import certificate_name

@@ -721,7 +721,7 @@ def open_loop(
 
 
 def _blocking_agent(portal: ToolPortal, parent: PoolTask) -> object:
-    from tallystick._blocking.twins import SyncAgent  # It is slow to import, and async tools don't need it.
+    from tallystick._generated.twins import SyncAgent  # It is slow to import, and async tools don't need it.
 
     run = _scope().run
     if POOL_TASK.get() is None:  # Through its parent, the thread also gets a cancel that has come before this call.

@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple
 
 from pycrdt import Array, Map, Text, XmlElement, XmlFragment, XmlText
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Invalid, Reason
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.content_edits import own_value
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt

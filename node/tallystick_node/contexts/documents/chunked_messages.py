@@ -9,8 +9,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Invalid, Overloaded, Reason
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents import limits as own
 

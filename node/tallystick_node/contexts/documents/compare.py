@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import hashlib
 
+from tallystick._generated import peer_pb2
 from tallystick.errors import Invalid, Reason
-from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.digest_ranges import NIBBLES, DigestRanges, span

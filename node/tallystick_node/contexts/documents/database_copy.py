@@ -12,8 +12,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Overloaded, Reason
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME
 from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError

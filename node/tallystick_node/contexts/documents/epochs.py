@@ -13,9 +13,9 @@ it became read-only.
 
 from __future__ import annotations
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import TallystickError, Unavailable
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import kept_aside
 from tallystick_node.contexts.documents.content_edits import copy_roots
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt

@@ -18,9 +18,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.crdt import CrdtError, call_pycrdt

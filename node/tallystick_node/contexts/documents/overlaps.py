@@ -15,8 +15,8 @@ import json
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from tallystick._generated import worker_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.database import DocumentDatabase, DocumentRow, OverlapRow
 from tallystick_node.contexts.documents.document_cache import DocumentCache, LoadedDocument

@@ -5,9 +5,9 @@ A document that is not stored is read as an empty one, since the replicated log 
 
 from __future__ import annotations
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.chunked_messages import ChunkedResponses
 from tallystick_node.contexts.documents.crdt import Crdt

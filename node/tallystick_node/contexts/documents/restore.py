@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from pycrdt import Map
 
+from tallystick._generated import worker_pb2
 from tallystick.contexts.views.kinds import (
     OWN_KEYS,
     RESTORED,
@@ -29,7 +30,6 @@ from tallystick.contexts.views.kinds import (
     register_values,
     set_texts,
 )
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents.content_edits import apply_diff, empty, fill, own_value
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt

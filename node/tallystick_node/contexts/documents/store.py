@@ -18,10 +18,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from tallystick._generated import maintenance_pb2, worker_pb2
 from tallystick.errors import Invalid, Overloaded, Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import maintenance_pb2
 from tallystick.v1 import state_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents import open_database
 from tallystick_node.contexts.documents.blame import BlameQuery

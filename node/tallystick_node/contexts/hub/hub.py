@@ -20,9 +20,9 @@ from collections.abc import Callable, Coroutine
 from typing import Final, NamedTuple, Protocol
 
 from tallystick._common.shield import shield
+from tallystick._generated import worker_pb2
 from tallystick.errors import NotFound, Reason, TallystickError, Unavailable, Undecided
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.access.active_rules import without_recheck
 from tallystick_node.contexts.hub.presence import Presence
 from tallystick_node.contexts.hub.quorum import QuorumTracker

@@ -16,8 +16,8 @@ from typing import Final, Protocol
 import grpc
 
 from tallystick._common.cancellation import raise_if_cancelled
+from tallystick._generated.peer_pb2 import CompareContextsReply, CompareContextsRequest
 from tallystick.errors import Reason, TallystickError, Unavailable
-from tallystick.peer.v1.peer_pb2 import CompareContextsReply, CompareContextsRequest
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import COMPARE_EVERY_S, COMPARE_TIMEOUT_S, COMPARED_DOCUMENTS
 from tallystick_node.contexts.services.document_comparison import Compare, find_differences

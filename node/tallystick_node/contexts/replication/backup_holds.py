@@ -13,8 +13,8 @@ from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
 from tallystick._common.cancellation import cancel_all
+from tallystick._generated import peer_pb2
 from tallystick.errors import Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import BACKUP_HOLD_S
 

@@ -18,10 +18,9 @@ import grpc
 
 from tallystick._common.cancellation import raise_if_cancelled
 from tallystick._common.long_lived import LongLivedTasks
+from tallystick._generated import maintenance_pb2, peer_pb2, worker_pb2
 from tallystick.errors import Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import LocalEdit
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.anti_entropy import AntiEntropy, Comparer

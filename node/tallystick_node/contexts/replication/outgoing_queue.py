@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import (

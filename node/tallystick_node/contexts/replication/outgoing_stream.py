@@ -21,11 +21,10 @@ from google.protobuf.message import DecodeError
 from msgspec import Struct
 
 from tallystick._common.cancellation import raise_if_cancelled
+from tallystick._generated import peer_pb2, worker_pb2
+from tallystick._generated.peer_pb2 import ContextFrame, ContextReply
 from tallystick.errors import TallystickError
-from tallystick.peer.v1 import peer_pb2
-from tallystick.peer.v1.peer_pb2 import ContextFrame, ContextReply
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import LocalDocuments, LocalPresence
 from tallystick_node.contexts.replication.limits import (

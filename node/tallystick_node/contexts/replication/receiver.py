@@ -19,9 +19,8 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick.errors import Overloaded, Reason, Refused, TallystickError, Unavailable
-from tallystick.peer.v1 import peer_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import LocalDocuments, LocalPresence
 from tallystick_node.contexts.replication.coverage import Coverage

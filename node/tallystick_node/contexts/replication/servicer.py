@@ -22,8 +22,8 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from tallystick._common.frames import FrameConnection
+from tallystick._generated import maintenance_pb2, peer_pb2
 from tallystick.errors import TallystickError
-from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import COMPARED_PREFIXES, COMPARES_AT_ONCE
 from tallystick_node.contexts.replication.missing_updates import TooManyMissingError

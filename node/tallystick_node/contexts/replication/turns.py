@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from msgspec import Struct, field
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2
 from tallystick_node.contexts.limits import TURN_DOCUMENTS, TURN_S, TURN_WAIT_S
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2
 from tallystick_node.contexts.ids import ContextId
 
 type Compare = Callable[[peer_pb2.CompareContextsRequest], Awaitable[peer_pb2.CompareContextsReply]]

@@ -15,11 +15,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from tallystick._common.long_lived import LongLivedTasks
+from tallystick._generated import peer_pb2, worker_pb2
+from tallystick._generated.maintenance_pb2 import VersionKey
 from tallystick.errors import AlreadyExists, Conflict, Corrupt, Invalid, NotFound, Reason, Unavailable, Undecided
-from tallystick.peer.v1 import peer_pb2
-from tallystick.peer.v1.maintenance_pb2 import VersionKey
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.interfaces import LogCoverage

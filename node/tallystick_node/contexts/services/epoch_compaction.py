@@ -26,8 +26,8 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import Struct
 
 from tallystick._common.shield import shield
+from tallystick._generated import peer_pb2
 from tallystick.errors import Conflict, QuotaExceeded, Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import peer_pb2
 from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import Comparison

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Collection, Mapping
 from typing import Final, Protocol
 
+from tallystick._generated.maintenance_pb2 import MaintenanceReply, MaintenanceRequest
 from tallystick.errors import TallystickError
-from tallystick.peer.v1.maintenance_pb2 import MaintenanceReply, MaintenanceRequest
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.core.contexts import ContextRecord

@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import AsyncGenerator, Collection
 from typing import NamedTuple
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import TallystickError
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import PART_BYTES

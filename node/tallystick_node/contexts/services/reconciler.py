@@ -12,8 +12,8 @@ import asyncio
 import logging
 from collections import OrderedDict
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Conflict, NotFound, Reason, TallystickError, Unavailable
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.services.limits import LOOK_PAGE, RECORDS_CACHED, RETRY_EVERY_S

@@ -18,10 +18,9 @@ from typing import Final, Protocol
 
 from tallystick._common.cancellation import cancel_all
 from tallystick._common.keyed_locks import KeyedLocks
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick.errors import Compacted, Conflict, NoLeader, Reason, Refused, TallystickError, Unavailable, Undecided
-from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.limits import RUN_CAUSE, UPDATE_BYTES

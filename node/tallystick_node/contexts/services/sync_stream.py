@@ -17,9 +17,9 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, TallystickError, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.subscribers import EpochItem, ResyncItem, UpdateItem
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import BASE_WRITER, DOCUMENT_BYTES, RESENT_CAUSE, UPDATE_BYTES

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Unavailable, error_for
 from tallystick.v1 import context_pb2, state_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.hub.subscribers import Subscription
 from tallystick_node.contexts.ids import ContextId

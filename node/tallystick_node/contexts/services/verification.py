@@ -20,8 +20,8 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from tallystick._generated import peer_pb2
 from tallystick.errors import TallystickError
-from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.services.document_comparison import (

@@ -22,9 +22,9 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from tallystick._generated.peer_pb2 import ContextId
+from tallystick._generated.worker_pb2 import Request, Stage
 from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
-from tallystick.peer.v1.peer_pb2 import ContextId
-from tallystick.worker.v1.worker_pb2 import Request, Stage
 from tallystick_node.contexts.worker.limits import (
     CAREFUL_REQUESTS,
     CONVICTED,

@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
+from tallystick._generated.worker_pb2 import Done, Request, Response
 from tallystick.errors import Reason
 from tallystick.v1.state_pb2 import Error
-from tallystick.worker.v1.worker_pb2 import Done, Request, Response
 from tallystick_node.contexts.worker.frames import DISK_FAILED, READY_ID, Frames, FrameTooLargeError, encode, read_keys
 from tallystick_node.contexts.worker.limits import BATCH_BYTES, BATCH_REQUESTS, STACK_BYTES
 from tallystick_node.host.system import ParentExitedError, exit_with_parent, harden_process, raise_oom_score

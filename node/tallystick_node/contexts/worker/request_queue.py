@@ -14,8 +14,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from tallystick._generated.worker_pb2 import Request, Response
 from tallystick.errors import Overloaded, TallystickError
-from tallystick.worker.v1.worker_pb2 import Request, Response
 from tallystick_node.contexts.interfaces import OnEarly
 from tallystick_node.contexts.limits import WORKER_BYTES, WORKER_REQUESTS
 from tallystick_node.contexts.worker.crash_tracker import CrashCause, CrashTracker, Kind, SendMode

@@ -22,8 +22,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from tallystick._generated.worker_pb2 import Request, Response
 from tallystick.errors import Reason, Unavailable, error_for
-from tallystick.worker.v1.worker_pb2 import Request, Response
 from tallystick_node.contexts.interfaces import OnEarly, WorkerStatus
 from tallystick_node.contexts.worker.crash_tracker import CrashCause, CrashTracker, Kind
 from tallystick_node.contexts.worker.frames import DISK_FAILED, READY_ID, keys_message

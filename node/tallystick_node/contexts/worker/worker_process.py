@@ -16,7 +16,7 @@ from typing import Final, Protocol, cast
 
 from google.protobuf.message import DecodeError, Message
 
-from tallystick.worker.v1.worker_pb2 import Response
+from tallystick._generated.worker_pb2 import Response
 from tallystick_node.contexts.worker.frames import Frames, FrameTooLargeError, encode
 from tallystick_node.contexts.worker.limits import ANSWERS_PER_TURN, ANSWERS_PER_TURN_BYTES, STDERR_END_BYTES
 from tallystick_node.contexts.worker.request_queue import UnexpectedResponseError

@@ -14,9 +14,9 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.hub.subscribers import EpochItem, ResyncItem, UpdateItem
 from tallystick_node.contexts.ids import ContextId

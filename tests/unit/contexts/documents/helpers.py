@@ -9,9 +9,8 @@ from typing import Any
 
 from pycrdt import Array, Doc, Map, Text
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.store import DocumentStore
 from tallystick_node.contexts.limits import FIRST_WRITER
 

@@ -10,8 +10,8 @@ from unittest.mock import patch
 import pytest
 from pycrdt import Array, Map, Text
 
+from tallystick._generated import worker_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tests.unit.contexts.documents.helpers import FIRST, Asker, Refused, Replica, context_id
 

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick.peer.v1 import peer_pb2
-from tallystick.worker.v1 import worker_pb2
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick_node.contexts.documents.database import bucket_of
 from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Refused, Replica, guid_of, merge_request
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick.worker.v1 import worker_pb2
+from tallystick._generated import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.storage.errors import DiskFullError

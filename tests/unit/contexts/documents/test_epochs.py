@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pycrdt import Array, Map, Text
 
-from tallystick.worker.v1 import worker_pb2
+from tallystick._generated import worker_pb2
 from tallystick_node.contexts.limits import BASE_WRITER
 from tallystick_node.contexts.updates.decode import decode
 from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Refused, Replica, rebuild, start

@@ -6,9 +6,8 @@ from contextlib import closing
 
 import pytest
 
+from tallystick._generated import maintenance_pb2, worker_pb2
 from tallystick.errors import Corrupt
-from tallystick.peer.v1 import maintenance_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import epochs, kept_aside, late_updates, seal
 from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Replica, context_id, merge_request
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick.worker.v1 import worker_pb2
+from tallystick._generated import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Replica, guid_of, merge_request
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 from pycrdt import Array, Map, Text, XmlElement, XmlFragment, XmlText, merge_updates
 
-from tallystick.worker.v1 import worker_pb2
+from tallystick._generated import worker_pb2
 from tallystick_node.contexts.documents import epochs, late_updates, seal
 from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.updates.renumbering import Renumbering

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pycrdt import Doc, merge_updates
 
-from tallystick.worker.v1 import worker_pb2
+from tallystick._generated import worker_pb2
 from tallystick_node.contexts.documents.crdt import Crdt, CrdtError
 from tests.unit.contexts.documents.helpers import FIRST, Asker, Refused, Replica, context_id, merge_request
 from tests.unit.contexts.updates.build_updates import number

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from pycrdt import Map
 
+from tallystick._generated import worker_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Replica, context_id
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from pycrdt import Array, Map, Text
 
+from tallystick._generated import worker_pb2
 from tallystick.contexts.writer_ids import is_drawn
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tests.unit.contexts.documents.helpers import FIRST, Asker, Refused, Replica, context_id
 
 RESTORER = FIRST + 500

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Invalid
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.schema import BREAKS, SchemaViolations, check_schema, parse_schema
 from tests.unit.contexts.documents.helpers import FIRST, Asker, Refused, Replica, context_id, merge_request
 

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from tallystick.worker.v1.worker_pb2 import ORIGIN_WEB
+from tallystick._generated.worker_pb2 import ORIGIN_WEB
 from tallystick_node.contexts.documents import limits
 from tests.support.yjs.client import YjsClient, install_yjs
 from tests.unit.contexts.documents.helpers import Asker, Replica

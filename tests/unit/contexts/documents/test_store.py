@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tallystick._generated import worker_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents import open_database
 from tallystick_node.contexts.documents.database import DocumentDatabase

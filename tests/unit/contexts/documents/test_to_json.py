@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from pycrdt import Array, Map, XmlElement, XmlFragment, XmlText
 
+from tallystick._generated import worker_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.crdt import Crdt
 from tallystick_node.contexts.documents.to_json import has_characters_in_lists, render
 from tests.unit.contexts.documents.helpers import FIRST, Asker, Refused, Replica, context_id

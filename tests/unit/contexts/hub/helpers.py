@@ -10,9 +10,9 @@ from typing import cast
 
 from pycrdt import Doc, Map
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Conflict, Reason, TallystickError, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import Caller, ContextId
 from tallystick_node.contexts.interfaces import OnEarly, WorkerStatus

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Overloaded, Reason, TallystickError
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import LocalEdit
 from tallystick_node.contexts.hub.subscribers import ResyncItem, UpdateItem
 from tests.unit.contexts.hub.helpers import DOCUMENT, WORKER_DOWN, WRITER, Replica, Stage, Stream, stage

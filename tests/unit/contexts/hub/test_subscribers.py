@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import NotFound, Reason, Unavailable
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub, LocalEdit
 from tallystick_node.contexts.hub.subscribers import EpochItem, ResyncItem, Subscription, UpdateItem
 from tallystick_node.contexts.ids import ContextId

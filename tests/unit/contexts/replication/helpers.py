@@ -18,10 +18,9 @@ from dataclasses import dataclass, field
 
 import grpc
 
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick.errors import Invalid, NotFound, Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import peer_pb2
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import LocalEdit
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.exchange import ContextExchange

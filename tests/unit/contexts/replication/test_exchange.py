@@ -7,11 +7,10 @@ import asyncio
 import grpc
 import pytest
 
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick.errors import Unavailable
-from tallystick.peer.v1 import peer_pb2
 from tallystick.testing.wait import eventually
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication import missing_updates
 from tallystick_node.contexts.replication.limits import DIFFS_AT_ONCE

@@ -9,7 +9,7 @@ import random
 
 import pytest
 
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.coverage import Coverage

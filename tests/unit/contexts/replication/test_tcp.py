@@ -11,9 +11,8 @@ import grpc
 import pytest
 
 from tallystick._common.frames import FrameConnection, open_frames
-from tallystick.peer.v1 import peer_pb2
+from tallystick._generated import peer_pb2, worker_pb2
 from tallystick.testing.wait import eventually
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.outgoing_stream import ContextLink
 from tallystick_node.peers.counters import Refusal

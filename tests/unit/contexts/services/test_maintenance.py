@@ -10,8 +10,8 @@ from typing import cast
 
 import pytest
 
+from tallystick._generated import peer_pb2
 from tallystick.errors import Conflict, QuotaExceeded, Reason, Unavailable
-from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import BASE_BYTES
 from tallystick_node.contexts.services.epoch_compaction import SEALED_S, EpochCompaction, StaleSealTask

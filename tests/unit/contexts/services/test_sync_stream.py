@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from tallystick._generated import worker_pb2
 from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason, Unavailable
 from tallystick.v1 import context_pb2
-from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.services import limits, stream_limits, update_pipeline
 from tallystick_node.core.contexts import ContextChange

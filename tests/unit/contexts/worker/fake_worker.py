@@ -16,9 +16,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from tallystick._generated.worker_pb2 import Data, Done, Merged, Request, Response
 from tallystick.errors import Reason
 from tallystick.v1.state_pb2 import Error
-from tallystick.worker.v1.worker_pb2 import Data, Done, Merged, Request, Response
 from tallystick_node.contexts.worker.main import main
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from tallystick.worker.v1.worker_pb2 import Request
+from tallystick._generated.worker_pb2 import Request
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tests.unit.contexts.worker.fake_worker import STORED
 from tests.wait import until

@@ -12,8 +12,8 @@ from pathlib import Path
 import pycrdt
 import pytest
 
+from tallystick._generated.worker_pb2 import Request
 from tallystick.errors import TallystickError
-from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.limits import FIRST_WRITER
 from tallystick_node.contexts.worker.supervisor import COMMAND

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tallystick.worker.v1.worker_pb2 import Merge, Merged, Request, Response
+from tallystick._generated.worker_pb2 import Merge, Merged, Request, Response
 from tallystick_node.contexts.worker.crash_tracker import CrashTracker
 from tallystick_node.contexts.worker.request_queue import RequestQueue, UnexpectedResponseError
 

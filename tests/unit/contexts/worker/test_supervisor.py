@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tallystick._generated.worker_pb2 import Request
 from tallystick.errors import Invalid, NotFound, Overloaded, Reason, Unavailable
-from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.contexts.limits import WORKER_REQUESTS
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError

@@ -14,8 +14,8 @@ import pycrdt
 import pytest
 import uvloop
 
+from tallystick._generated.worker_pb2 import ORIGIN_CLIENT, Request
 from tallystick.errors import Invalid, Reason, Unavailable
-from tallystick.worker.v1.worker_pb2 import ORIGIN_CLIENT, Request
 from tallystick_node.contexts.limits import FIRST_WRITER
 from tallystick_node.contexts.worker.main import LOCK_NAME
 from tallystick_node.contexts.worker.supervisor import COMMAND as REAL

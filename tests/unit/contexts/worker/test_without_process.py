@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tallystick._generated.worker_pb2 import Request
 from tallystick.errors import Reason
-from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.contexts.worker import crash_tracker, frames, update_quarantine
 from tallystick_node.contexts.worker.crash_tracker import CrashCause, CrashTracker, Kind, SendMode
 from tallystick_node.contexts.worker.frames import Frames, FrameTooLargeError, encode

@@ -22,7 +22,7 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from tallystick.log.v1 import log_pb2 as tallystick_dot_log_dot_v1_dot_log__pb2
+from tallystick._generated import log_pb2 as tallystick_dot_log_dot_v1_dot_log__pb2
 from tallystick.v1 import context_pb2 as tallystick_dot_v1_dot_context__pb2
 from tallystick.v1 import workflow_pb2 as tallystick_dot_v1_dot_workflow__pb2
 
@@ -31,7 +31,7 @@ DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dtallystick/pee
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.peer.v1.peer_pb2', _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick._generated.peer_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_BACKUPHOLD']._serialized_start=4929

@@ -94,7 +94,7 @@ from tallystick.workflows.values import OutputEvent, RunCheck, RunInfo, RunStatu
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker
 
 if TYPE_CHECKING:
-    from tallystick._blocking.context_twins import SyncContext, SyncStoredContext
+    from tallystick._generated.context_twins import SyncContext, SyncStoredContext
     from tallystick.contexts.run_replica import Draft
 
 
@@ -776,7 +776,7 @@ class SyncClient:
             NotFound: The context doesn't exist and `create` is False, or it was deleted after the local copy was made.
             Conflict: Another process is using the file of the local copy.
         """
-        from tallystick._blocking.context_twins import SyncContext
+        from tallystick._generated.context_twins import SyncContext
 
         return SyncContext(
             self._portal,
@@ -846,7 +846,7 @@ class SyncClient:
 
     def stored_context(self, name: str) -> SyncStoredContext:
         """Return a context as the nodes store it, without a local replica, to inspect and maintain it."""
-        from tallystick._blocking.context_twins import SyncStoredContext
+        from tallystick._generated.context_twins import SyncStoredContext
 
         return SyncStoredContext(self._portal, self._inner.stored_context(name))
 

@@ -22,7 +22,7 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from tallystick.peer.v1 import peer_pb2 as tallystick_dot_peer_dot_v1_dot_peer__pb2
+from tallystick._generated import peer_pb2 as tallystick_dot_peer_dot_v1_dot_peer__pb2
 from tallystick.v1 import context_pb2 as tallystick_dot_v1_dot_context__pb2
 
 
@@ -30,7 +30,7 @@ DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$tallystick/peer/v
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.peer.v1.maintenance_pb2', _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick._generated.maintenance_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_MAINTENANCEREQUEST']._serialized_start=121

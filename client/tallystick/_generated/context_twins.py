@@ -60,7 +60,7 @@ from tallystick.contexts.views.values import Value, ValueLike
 from tallystick.workflows.claim_table import ClaimInfo
 
 if TYPE_CHECKING:
-    from tallystick._blocking.twins import SyncClient
+    from tallystick._generated.twins import SyncClient
 
 
 class SyncContext:
@@ -106,7 +106,7 @@ class SyncContext:
     @property
     def client(self) -> SyncClient:
         """The client that this object came from."""
-        from tallystick._blocking.twins import SyncClient
+        from tallystick._generated.twins import SyncClient
 
         return SyncClient(self._portal, self._portal.call(lambda: self._inner.client))
 
