@@ -155,9 +155,9 @@ bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes 
 	$(BIN)/python -m tests.benchmarks --contexts $(BENCH_FLAGS)
 
 LIBRARIES ?= build/libraries
-$(LIBRARIES)/.installed: pyproject.toml tests/bench/libraries/requirements.txt
+$(LIBRARIES)/.installed: pyproject.toml tests/benchmarks/libraries/requirements.txt
 	test -x $(LIBRARIES)/bin/pip || $(PYTHON) -m venv $(LIBRARIES)
-	$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check -e . -r tests/bench/libraries/requirements.txt
+	$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check -e . -r tests/benchmarks/libraries/requirements.txt
 	touch $@
 
 LANGGRAPH = $$($(BIN)/python -m tests.integrations langgraph --versions newest --install)

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -13,6 +15,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 CLIENT = ROOT / "client"
 PROTO = ROOT / "proto"
+INTERNAL = ("log", "peer", "worker")
+_INTERNAL_MODULE = re.compile(rf"tallystick\.(?:{'|'.join(INTERNAL)})\.v1(?= import |\.\w+_pb2)")
 
 
 def generate_proto(out: Path) -> None:
@@ -23,10 +27,14 @@ def generate_proto(out: Path) -> None:
     plugins = Path(sys.executable).parent  # protoc looks its plugins up on PATH; ours stand beside this Python
     command += [f"--plugin={name}={plugins / name}" for name in ("protoc-gen-mypy", "protoc-gen-mypy_grpc")]
     subprocess.run([*command, *protos], check=True, stderr=subprocess.DEVNULL)
-    for package in {path.parent for path in out.rglob("*_pb2.py")}:
-        (package / "__init__.py").write_text("")
-    for name in ("log", "peer", "worker"):
-        (out / "tallystick" / name / "__init__.py").write_text("")
+    (out / "tallystick" / "v1" / "__init__.py").write_text("")
+    # protoc names a module after its .proto file, but those that only nodes use belong into one private package.
+    generated = out / "tallystick" / "_generated"
+    generated.mkdir(exist_ok=True)
+    for name in INTERNAL:
+        for file in (out / "tallystick" / name / "v1").iterdir():
+            (generated / file.name).write_text(_INTERNAL_MODULE.sub("tallystick._generated", file.read_text()))
+        shutil.rmtree(out / "tallystick" / name)
 
 
 def generate_sync(out: Path) -> None:

@@ -46,7 +46,7 @@ TOPICS: Final = (
         "client",
         "The client",
         "`connect` returns a `Client`, through which you reach the agents, workers and contexts of one namespace.",
-        "_connect _client _rpc.tls _model.consistency",
+        "_connect _client _connection.tls _model.consistency",
         "connect Client TLS Consistency",
     ),
     Topic(

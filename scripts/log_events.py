@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 NODE: Final = Path(__file__).resolve().parent.parent / "node" / "tallystick_node"
-SHARED: Final = NODE.parent.parent / "client" / "tallystick" / "_util" / "long_lived.py"
+SHARED: Final = NODE.parent.parent / "client" / "tallystick" / "_common" / "long_lived.py"
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 _LEVEL_OF: Final = {**{level: level for level in LEVELS}, "exception": "error"}
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from tallystick._connection.calls import AttemptError, Calls
 from tallystick._connection.endpoint import Endpoint, parse_address
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.log import Revision
 from tallystick.errors import Invalid, Reason
 from tallystick.v1 import common_pb2

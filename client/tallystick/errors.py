@@ -35,6 +35,10 @@ ERROR_DOMAIN: Final = "tallystick"
 _ADVICE_KEY: Final = "advice"
 """The entry of the metadata in which a node sends the advice of the place that raised an error."""
 
+TOKEN_HASH_KEY: Final = "token_hash"  # noqa: S105 - the name of a field
+"""In the metadata of a refusal: the first `TOKEN_HASH_CHARS` hex digits of the token's SHA-256."""
+TOKEN_HASH_CHARS: Final = 8
+
 
 class Reason(enum.StrEnum):
     """The reason codes, as they travel in `google.rpc.ErrorInfo.reason`."""

@@ -12,10 +12,10 @@ from datetime import datetime
 from typing import Final
 
 from tallystick._connection.calls import Calls
+from tallystick._model.convert import revision
 from tallystick._model.fields import Fields
 from tallystick._model.json import check_text, to_time
 from tallystick._model.log import MAIN, Consistency, Revision
-from tallystick._model.messages import revision
 from tallystick.errors import Invalid
 from tallystick.v1 import retention_pb2
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from tallystick._model.messages import mutation_message
+from tallystick._model.convert import mutation_message
 from tallystick_node.core.logs import Append
 from tallystick_node.core.types import Idempotency, Target
 from tallystick_node.encoding.mutations import admit_mutations

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick import Client, Mutation, NodeStatus, ops
-from tallystick._model.messages import mutation_message
+from tallystick._model.convert import mutation_message
 from tests.benchmarks.processes import CpuMeter
 from tests.benchmarks.raw import Echo
 from tests.cluster.harness.cluster import Cluster

@@ -1,4 +1,4 @@
-"""`python -m tests.benchmarks.console`: overviews, timelines and the console's pages, with many agents and a long log."""
+"""`python -m tests.benchmarks.console`: overviews, timelines and pages, with many agents and a long log."""
 
 from __future__ import annotations
 

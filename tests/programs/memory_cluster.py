@@ -17,7 +17,7 @@ from random import Random
 from unittest.mock import patch
 
 from tallystick import Client, Conflict, Consistency, MutationEvent, NotFound, Reason
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.owned_names import prefix_of_questions
 from tallystick.outbox.apply_operations import apply_operation

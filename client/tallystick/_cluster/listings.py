@@ -7,7 +7,7 @@ from contextlib import aclosing
 from typing import Final
 
 from tallystick._connection.calls import Calls
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import check_text
 from tallystick._model.listings import AgentInfo, LeaseInfo
 from tallystick._model.log import Consistency, Revision

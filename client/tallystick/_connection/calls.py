@@ -32,10 +32,10 @@ from tallystick._connection.retry import (
 )
 from tallystick._connection.session import Session
 from tallystick._connection.token import Token
+from tallystick._model.convert import READS
 from tallystick._model.events import Event
 from tallystick._model.json import Key, check_text, key_text
 from tallystick._model.log import Consistency
-from tallystick._model.messages import READS
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, TallystickError, Unavailable
 from tallystick.v1 import common_pb2
 

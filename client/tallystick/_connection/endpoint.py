@@ -20,8 +20,8 @@ from tallystick._connection.call_stream import FrameOptions, MultiplexedChannel
 from tallystick._connection.environment import Environment, Routing, SystemEnvironment, Transport
 from tallystick._connection.tls import Certificates
 from tallystick._connection.token import Token, TokenChannel
+from tallystick._model.convert import READS
 from tallystick._model.json import to_time
-from tallystick._model.messages import READS
 from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import (
     access_pb2_grpc,

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from tallystick._model.convert import revision_message
 from tallystick._model.log import Consistency, Revision
-from tallystick._model.messages import revision_message
 from tallystick.errors import Compacted, TallystickError
 from tallystick.v1 import common_pb2
 

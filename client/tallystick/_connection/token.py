@@ -23,13 +23,10 @@ from typing import Any, Final
 import grpc
 
 from tallystick._common import call_limits as limits
-from tallystick.errors import Invalid, TallystickError, Unavailable
+from tallystick.errors import TOKEN_HASH_CHARS, TOKEN_HASH_KEY, Invalid, TallystickError, Unavailable
 
 type TokenLike = str | Path | Callable[[], str]
 
-HASH_KEY: Final = "token_hash"
-"""In the metadata of a refusal: the first `HASH_CHARS` hex digits of the token's SHA-256."""
-HASH_CHARS: Final = 8
 
 _FORM: Final = re.compile(r"[A-Za-z0-9._~+/=-]+")  # RFC 6750
 _MARKS: Final = b"\x00\xef\xbb\xbf\xfe\xff"
@@ -117,7 +114,7 @@ class Token:
         """Note a refusal, and return whether to repeat the call: not if the token was just read because of one."""
         if self._source is None:
             return False
-        if metadata.get(HASH_KEY, self._hash) != self._hash:
+        if metadata.get(TOKEN_HASH_KEY, self._hash) != self._hash:
             return True
         self._is_refused, self._next_read_s = True, 0.0
         trial_s = _EXPIRED_TRIAL_S if metadata.get("why") == "expired" else _TRIAL_S
@@ -128,7 +125,7 @@ class Token:
         if metadata != self.metadata or self._is_refused:
             self._read_s, self._is_on_trial, self._is_refused = time.monotonic(), self._is_refused, False
         if metadata != self.metadata:
-            self.metadata, self._hash = metadata, hashlib.sha256(text.encode()).hexdigest()[:HASH_CHARS]
+            self.metadata, self._hash = metadata, hashlib.sha256(text.encode()).hexdigest()[:TOKEN_HASH_CHARS]
         self._next_read_s = time.monotonic() + limits.TOKEN_FILE_S if isinstance(self._source, Path) else math.inf
 
 

@@ -5,32 +5,24 @@ A traced call has metadata of its own, so it is sent as a separate gRPC call (`c
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Final
 
 from opentelemetry import trace
-from opentelemetry.context import Context
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from tallystick._common.spans import NO_SPANS, PROPAGATOR, start_span
 from tallystick._connection.calls import Answer, Calls, Method
 from tallystick._connection.endpoint import Endpoint
 from tallystick._connection.retry import Retry
 from tallystick._model.json import JSON
 from tallystick._version import __version__
-from tallystick.errors import TallystickError
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, step_pb2, team_pb2
-
-PROPAGATOR: Final = TraceContextTextMapPropagator()
 
 IN_WORKER: Final = ContextVar("tallystick_in_worker", default=False)
 """Set in the tasks of a worker and its runs, whose calls would bury the spans of the steps."""
 TRACE_BEGAN_UNIX_MS: Final = ContextVar("tallystick_trace_began", default=0)
 """When the first run of the current trace was started. Children inherit it, so that no trace is endless."""
 BEGAN: Final = "began_unix_ms"
-NO_SPANS: Final = "tallystick-no-spans"
-"""With this metadata, a node stores the id of a call's trace, but makes no spans."""
 
 _MUTATING: Final = (
     *(state_pb2.AppendRequest, team_pb2.TransactRequest, team_pb2.TransactAndDeleteRequest),
@@ -46,28 +38,6 @@ _tracer: Final = trace.get_tracer("tallystick", __version__)
 def client_tracer() -> trace.Tracer:
     """Return the tracer of all the client's spans."""
     return _tracer
-
-
-def mark_failed(span: trace.Span, error: BaseException) -> None:
-    """Record only the reason or the class of an error, since its message may quote a value."""
-    ours = next((each for each in (error, error.__context__) if isinstance(each, TallystickError)), None)
-    span.set_attribute("error.type", type(error).__name__ if ours is None else str(ours.reason))
-    span.set_status(trace.StatusCode.ERROR)
-
-
-@contextlib.contextmanager
-def start_span(
-    tracer: trace.Tracer, name: str, kind: trace.SpanKind, parent: Context | None = None
-) -> Iterator[trace.Span]:
-    """Run a block in a span, which records an error as `mark_failed` does."""
-    with tracer.start_as_current_span(
-        name, parent, kind, record_exception=False, set_status_on_exception=False
-    ) as span:
-        try:
-            yield span
-        except Exception as error:
-            mark_failed(span, error)
-            raise
 
 
 class TracedCalls(Calls):

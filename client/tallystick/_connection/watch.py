@@ -20,7 +20,7 @@ from tallystick._common.cancellation import cancellations, raise_if_cancelled
 from tallystick._connection.calls import Answer, AttemptError, Calls
 from tallystick._connection.endpoint import Endpoint
 from tallystick._connection.retry import ATTEMPT_S, Failure, Retry, failure_of
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.events import (
     Event,
 )

@@ -7,7 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from tallystick.peer.v1 import peer_pb2 as _peer_pb2
+from tallystick._generated import peer_pb2 as _peer_pb2
 from tallystick.v1 import context_pb2 as _context_pb2
 import builtins as _builtins
 import sys

@@ -5,7 +5,7 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from tallystick.peer.v1 import maintenance_pb2 as _maintenance_pb2
+from tallystick._generated import maintenance_pb2 as _maintenance_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys

@@ -8,7 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from tallystick.log.v1 import log_pb2 as _log_pb2
+from tallystick._generated import log_pb2 as _log_pb2
 from tallystick.v1 import context_pb2 as _context_pb2
 import builtins as _builtins
 import sys

@@ -8,8 +8,8 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from tallystick.peer.v1 import maintenance_pb2 as _maintenance_pb2
-from tallystick.peer.v1 import peer_pb2 as _peer_pb2
+from tallystick._generated import maintenance_pb2 as _maintenance_pb2
+from tallystick._generated import peer_pb2 as _peer_pb2
 from tallystick.v1 import context_pb2 as _context_pb2
 from tallystick.v1 import state_pb2 as _state_pb2
 import builtins as _builtins

@@ -1,4 +1,6 @@
-"""Store the shape of a result, message or answer behind its JSON text. `runs/serialization/shapes.py` says what a shape is.
+"""Store the shape of a result, message or answer behind its JSON text.
+
+`runs/serialization/shapes.py` says what a shape is.
 
 A result can be any JSON value, so it cannot take another key, and clients before 0.4.0 must read it unchanged. The
 shape therefore follows it as white space, which every parser skips: the bits of its compressed JSON, as spaces and

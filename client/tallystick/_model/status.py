@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from tallystick._model.convert import revision
 from tallystick._model.fields import Fields
 from tallystick._model.log import Revision
-from tallystick._model.messages import revision
 from tallystick.errors import TallystickError
 from tallystick.v1 import cluster_pb2
 

@@ -1,1 +1,1 @@
-"""What the features of one client share, on top of the transport in `_rpc`."""
+"""What the features of one client share, on top of the transport in `_connection`."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, NoReturn, Self, cast,
 
 from tallystick import ops
 from tallystick._common.call_limits import REFERENCES_KEPT
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.causality import Observed
 from tallystick._model.json import (
     JSON,

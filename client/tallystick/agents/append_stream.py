@@ -25,7 +25,7 @@ from tallystick._connection.calls import AttemptError, check_may_write
 from tallystick._connection.endpoint import Endpoint
 from tallystick._connection.for_run import for_run
 from tallystick._connection.retry import ATTEMPT_S, Failure, Retry, failure_of
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.log import MAIN, Appended, Mutation, Operation
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import ObjectLike, check_text, encode, pointer
 from tallystick._model.log import (
     Checkpoint,

@@ -11,7 +11,7 @@ from typing import Final
 import orjson
 
 from tallystick._cluster.listings import is_listed
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSON, check_text, decode, to_unix_ms
 from tallystick._model.listings import LeaseInfo, NamedState
 from tallystick._model.log import (

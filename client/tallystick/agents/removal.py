@@ -9,7 +9,7 @@ from copy import replace
 from typing import Final
 
 from tallystick._connection.repeating import if_undecided
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.log import (
     Consistency,
     Revision,

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Sequence
 from tallystick._connection.calls import Answer, Method
 from tallystick._connection.for_run import for_run
 from tallystick._connection.repeating import if_undecided
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
 from tallystick._model.log import (
     Appended,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.cursor import Cursor
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, decode, to_time

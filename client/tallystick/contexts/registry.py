@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Mapping
 from typing import Final, cast
 
 from tallystick._connection.repeating import if_undecided
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSONLike, check_text, encode
 from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Consistency, Revision

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 from datetime import datetime
 from typing import Final
 
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.events import ForkedEvent
 from tallystick._model.fields import Fields
 from tallystick._model.json import check_text, to_unix_ms

@@ -14,7 +14,7 @@ from typing import Final
 import orjson
 from google.protobuf.message import DecodeError
 
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSON
 from tallystick._model.log import DecidedMutation, Revision
 from tallystick.errors import Corrupt, Reason

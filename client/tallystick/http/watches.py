@@ -14,8 +14,7 @@ from functools import partial
 
 from tallystick._connection.calls import Calls
 from tallystick._connection.watch import Cursor, current_revision, watch_with_progress
-from tallystick._model import json_records
-from tallystick._model import messages as convert
+from tallystick._model import convert, json_records
 from tallystick._model.events import Event
 from tallystick._model.json import check_text
 from tallystick._model.log import Revision

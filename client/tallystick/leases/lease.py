@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 from tallystick._connection.calls import Calls
 from tallystick._connection.repeating import if_undecided
 from tallystick._connection.watch import watch
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision

@@ -12,7 +12,7 @@ from contextlib import aclosing
 from typing import Any, NamedTuple, Protocol, Self
 
 from tallystick._connection.for_run import for_run
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.causality import Observed, observed
 from tallystick._model.listings import BranchInfo, LeaseInfo
 from tallystick._model.log import Consistency, DecidedMutation, Mutation, Revision, Snapshot

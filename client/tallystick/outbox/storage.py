@@ -24,7 +24,7 @@ from tallystick._common.encryption.store_file import StoreFile
 from tallystick._common.encryption.store_keys import NO_KEYS, StoreKeys
 from tallystick._common.private_files import make_private_folder
 from tallystick._common.system import SQLITE_FULL_SYNC
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.log import Mutation
 from tallystick.errors import Conflict, Corrupt, Invalid, Overloaded, QuotaExceeded, Reason, Unavailable
 from tallystick.outbox.entries import Base, Entry, Fate

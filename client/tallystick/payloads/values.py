@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.fields import Fields
 from tallystick._model.json import PayloadRef, to_time
 from tallystick._model.log import Revision

@@ -16,18 +16,16 @@ Read `replay.py` first: it has the path that every call takes. Then read `journa
 The other modules, from the program down to the nodes:
 
     the decorator   step_decorator, step_function, step_types, state
-    its values      json_conversion, shapes, losses, previews, details (requests and usage)
-    its attempts    retry, http_errors, step_clock
-    a run           lifecycle (begins and ends it), scope, current, threads, lanes, forks, lease, pause, tracing,
+    its values      serialization/, previews, details (requests and usage)
+    its attempts    retry, step_clock
+    a run           lifecycle (begins and ends it), scope, current, threads, forks, lease, pause, tracing,
                     unrecorded (what it refuses), pitfalls, unsaved_turns and dry_runs (warnings)
     its calls       call, run (steps and recorded calls), once_per, child_runs, races/, limits/
     its questions   asking, questions, tool_questions
-    continuing it   identity (stored names), counts, labels, origin, history, lasting, named_steps, notes,
-                    recorded_arguments, earlier_releases
-    after an error  stored_errors, error_classes, tracebacks, retries/
-    changed code    matching, former_calls, rest, divergence, decisions
-    stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
-                    turn
+    continuing it   call_identity/, history, lasting, named_steps, notes, earlier_releases
+    after an error  errors/, retries/
+    changed code    rest, divergence, decisions
+    stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, turn
 """
 
 from tallystick.runs.step_decorator import step

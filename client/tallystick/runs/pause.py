@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from tallystick._connection.watch import follow, watch
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency

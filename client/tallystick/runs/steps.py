@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from msgspec import Struct
 
 from tallystick._connection.calls import Method
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Operation
 from tallystick._shared.calls import ClientCalls

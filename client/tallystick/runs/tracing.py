@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from opentelemetry import trace
 from opentelemetry.context import Context
 
-from tallystick._connection.tracing import client_tracer, mark_failed
+from tallystick._common.spans import mark_failed
+from tallystick._connection.tracing import client_tracer
 from tallystick._model.json import JSON
 from tallystick.runs.call import Call
 from tallystick.runs.replay import Replay

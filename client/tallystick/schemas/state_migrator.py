@@ -13,7 +13,7 @@ import hashlib
 from typing import Final
 
 from tallystick import ops
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import decode, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Snapshot
 from tallystick._model.schemas import CAUSE, subject_message

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from copy import replace
 from typing import Any, Final
 
+from tallystick._model.convert import mutation_message
 from tallystick._model.json import JSON, decode, dumps, encode, pointer, split_pointer
 from tallystick._model.log import Mutation, Operation, OperationKind
-from tallystick._model.messages import mutation_message
 from tallystick._model.secret import SECRET
 from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction

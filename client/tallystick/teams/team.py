@@ -15,7 +15,7 @@ from typing import Final
 
 from tallystick._connection.for_run import WRITER
 from tallystick._connection.repeating import if_undecided
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
 from tallystick._model.json import PAYLOAD, ObjectLike, check_text

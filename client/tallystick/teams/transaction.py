@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from tallystick._connection.for_run import for_run
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import check_text
 from tallystick._model.log import MAIN, Mutation, Operation
 from tallystick._model.owned_names import owner_of

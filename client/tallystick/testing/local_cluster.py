@@ -16,8 +16,8 @@ nodes, and from clients to nodes, pass through proxies that can be cut.
 - Faults are in effect when a method returns: a killed node has exited, a started one answers.
 - If a name is unknown, no fault is applied at all.
 - At the end all processes, ports and the folder are released, but not a folder that was passed as an argument. The
-  process that starts the nodes (`tallystick._common.forking`) stays for the next cluster, and ends with this process. If
-  this process is killed, the nodes are killed too, and only a temporary folder may remain.
+  process that starts the nodes (`tallystick._common.forking`) stays for the next cluster, and ends with this process.
+  If this process is killed, the nodes are killed too, and only a temporary folder may remain.
 """
 
 from __future__ import annotations

@@ -21,7 +21,10 @@ from tallystick._inspection.closures import file_of
 PACKAGES: Final = ("_blocking", "_inspection", "agents", "contexts", "runs", "secrets", "workflows")
 """The parts of the client that a workflow's code can reach, and that are otherwise imported at their first use."""
 
-_MODULES: Final = ("tallystick._current_run", "tallystick.steps", "tallystick.sync", "email.utils", "jsonschema_rs")
+_MODULES: Final = (
+    *("tallystick._current_run", "tallystick.steps", "tallystick.sync", "email.utils", "jsonschema_rs"),
+    *("tallystick._generated.twins", "tallystick._generated.context_twins"),
+)
 
 
 def preload(functions: Iterable[Callable[..., object]]) -> None:

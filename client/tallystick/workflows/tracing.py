@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 from opentelemetry import trace
 from opentelemetry.context import Context
 
-from tallystick._connection.tracing import BEGAN, IN_WORKER, PROPAGATOR, TRACE_BEGAN_UNIX_MS, mark_failed
+from tallystick._common.spans import PROPAGATOR, mark_failed
+from tallystick._connection.tracing import BEGAN, IN_WORKER, TRACE_BEGAN_UNIX_MS
 from tallystick._model.json import JSON, decode
 from tallystick.errors import Refused
 from tallystick.runs.retry import GiveUp

@@ -7,8 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
-from tallystick._connection.token import HASH_CHARS, HASH_KEY
-from tallystick.errors import Denied, Reason, TallystickError
+from tallystick.errors import TOKEN_HASH_CHARS, TOKEN_HASH_KEY, Denied, Reason, TallystickError
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.identity import Credentials, Identity
 from tallystick_node.access.tokens import PREFIX, token_hash, token_id_of
@@ -68,7 +67,7 @@ class Authenticator:
         try:
             return self._of_token(credentials.token, sha256)
         except Denied as error:  # a client that rotates tokens must know which one is meant
-            error.metadata[HASH_KEY] = sha256[:HASH_CHARS]
+            error.metadata[TOKEN_HASH_KEY] = sha256[:TOKEN_HASH_CHARS]
             raise
 
     async def catch_up(self, rules: Awaitable[object]) -> None:

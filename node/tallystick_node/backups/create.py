@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tallystick import __version__
 from tallystick._common.shield import shield
 from tallystick._generated import worker_pb2
+from tallystick._version import __version__
 from tallystick.errors import Corrupt, Overloaded, Reason, TallystickError, Unavailable
 from tallystick_node.backups import file
 from tallystick_node.backups.limits import BACKUP_COPY_S, BACKUP_EDITS_S

@@ -1,4 +1,4 @@
-"""Find the steps of ended runs, which retention removes. The client's `runs/call_identity/identity.py` makes their names.
+"""Find the steps of ended runs, which retention removes. The client's `runs/call_identity/` makes their names.
 
 - A run's steps are removed together with the mutation that ended it.
 - The step that ended the newest such run of a function stays. It numbers the next run, whose questions need new ids.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from tallystick import __version__
 from tallystick._model.fields import Fields
+from tallystick._version import __version__
 from tallystick.errors import Reason
 from tallystick.v1 import cluster_pb2
 from tallystick_node.access.guard import Guard

@@ -13,8 +13,8 @@ from typing import Any, Final
 import grpc
 from opentelemetry import trace
 
-from tallystick import __version__
-from tallystick._connection.tracing import NO_SPANS, PROPAGATOR, start_span
+from tallystick._common.spans import NO_SPANS, PROPAGATOR, start_span
+from tallystick._version import __version__
 from tallystick_node.api.calls import Context
 from tallystick_node.config.values import ConfigError, NodeConfig
 from tallystick_node.encoding.traces import with_trace_id

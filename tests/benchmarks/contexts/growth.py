@@ -1,7 +1,7 @@
 """How the CPU time of a program grows with the number of its edits: ten times the edits may take 13 times as long.
 
-It runs by itself too: `python -m tests.benchmarks.contexts.growth`. The node is simulated in this process, so its time is
-included. Each figure is the ratio of the fastest of several runs.
+It runs by itself too: `python -m tests.benchmarks.contexts.growth`. The node is simulated in this process, so its
+time is included. Each figure is the ratio of the fastest of several runs.
 """
 
 from __future__ import annotations

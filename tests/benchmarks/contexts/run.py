@@ -1,6 +1,7 @@
 """The run: which measures of contexts there are, and in which order.
 
-Rules of this file: as in `tests.benchmarks.run`; the short ones come in rounds, the raw ones among them, the long ones once.
+Rules of this file: as in `tests.benchmarks.run`; the short ones come in rounds, the raw ones among them,
+the long ones once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The processes that are counted: `tests/benchmarks/counts/roles.py ROLE ENDPOINTS`. Each line of input has a number of callers and of runs."""
+"""The processes that are counted: `tests/benchmarks/counts/roles.py ROLE ENDPOINTS`.
+
+Each line of input has a number of callers and of runs.
+"""
 
 import asyncio
 import sys

@@ -25,7 +25,7 @@ NODES: Final = 3
 _START_S: Final = 60.0
 _STATUS_S: Final = 1.0
 _STOP_S: Final = 10.0
-_MESSAGES, _SERVICES = grpc.protos_and_services("tests/bench/peers/etcd.proto")  # type: ignore[no-untyped-call]
+_MESSAGES, _SERVICES = grpc.protos_and_services("tests/benchmarks/peers/etcd.proto")  # type: ignore[no-untyped-call]
 
 
 class EtcdMissingError(Exception):

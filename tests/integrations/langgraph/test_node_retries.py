@@ -155,10 +155,11 @@ KILLED_ON_A_THREAD = """
 import asyncio, os, signal, sys
 from langchain_core.tools import ToolException, tool
 import tallystick
-from tallystick.integrations.langgraph import graph_tasks, run_graph
+from tallystick.integrations.langgraph import run_graph
+from tallystick.integrations.langgraph.adapter import tasks
 from tests.integrations.langgraph.test_node_retries import HI, graph_of
 
-graph_tasks.THREAD_WAITS_S = 60  # A busy machine may need more than a second for the write.
+tasks.THREAD_WAITS_S = 60  # A busy machine may need more than a second for the write.
 
 @tool
 def pay() -> str:

@@ -7,8 +7,7 @@ import pytest
 from agents.memory import Session, SessionSettings
 
 from tallystick import Agent, Conflict, Invalid, ops, quote
-from tallystick.integrations._stores import attempts as _attempts
-from tallystick.integrations._stores import session_items as _session_items
+from tallystick.integrations._stores import attempts, session_items
 from tallystick.integrations.openai_agents import TallystickSessions
 
 
@@ -116,8 +115,8 @@ async def test_a_session_goes_on_beyond_the_size_of_a_state(session, twin, clien
 @pytest.fixture
 def make_room(client, session, monkeypatch):
     """Does what a full state does, with blocks of two items."""
-    monkeypatch.setattr(_session_items, "BLOCK_ITEMS", 2)
-    return lambda: _session_items._make_room(client, session.agent_name)
+    monkeypatch.setattr(session_items, "BLOCK_ITEMS", 2)
+    return lambda: session_items._make_room(client, session.agent_name)
 
 
 async def test_items_in_blocks_are_read_popped_and_followed_by_new_ones(session, twin, make_room):
@@ -237,7 +236,7 @@ async def test_a_pop_notices_that_the_session_was_cleared_meanwhile(session, twi
 
 async def test_a_pop_gives_up_when_others_always_come_first(session, twin, monkeypatch):
     await session.add_items(said(1))
-    monkeypatch.setattr(_attempts, "ATTEMPTS", 3)
+    monkeypatch.setattr(attempts, "ATTEMPTS", 3)
     before_appends(monkeypatch, lambda: twin.add_items(said(2)), times=100)
     with pytest.raises(Conflict, match="each of 3 attempts"):
         await session.pop_item()

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tallystick import Client, Lease, LeaseChange, LeaseEvent, Mutation, ops
-from tallystick._model.messages import mutation_message
+from tallystick._model.convert import mutation_message
 from tallystick.errors import NotFound, Refused, StaleOwner, TallystickError
 from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.sim.cluster import SimCluster

@@ -6,7 +6,7 @@ import dataclasses
 import pytest
 
 import tallystick
-from tallystick.runs.serialization import arguments_and_results as json_conversion
+from tallystick.runs.serialization import arguments_and_results
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
 
 pytestmark = pytest.mark.slow
@@ -20,7 +20,7 @@ class Quote:
 
 
 def quoting(monkeypatch, has_pydantic):
-    monkeypatch.setattr(json_conversion, "_has_pydantic", lambda: has_pydantic)
+    monkeypatch.setattr(arguments_and_results, "_has_pydantic", lambda: has_pydantic)
 
     @tallystick.step
     async def quote() -> list[Quote]:

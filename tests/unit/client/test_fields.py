@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 import tallystick
 import tallystick_node
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.causality import Observed, ObservedLog, observed_message
 from tallystick._model.fields import CONVERTERS, Converter, Fields, types_of
 from tallystick.v1.state_pb2 import AgentDeleted, CheckpointInfo

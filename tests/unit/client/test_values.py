@@ -19,7 +19,7 @@ import tallystick
 from tallystick import ops
 from tallystick._connection.endpoint import parse_address
 from tallystick._connection.session import MAX_GROUPS, Session
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time, to_unix_ms
 from tallystick.errors import Corrupt, Invalid, Reason
 from tallystick.v1 import common_pb2, state_pb2

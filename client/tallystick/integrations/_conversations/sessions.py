@@ -18,7 +18,7 @@ from tallystick.integrations._conversations.messages import (
     said,
     text_of,
 )
-from tallystick.integrations._stores import session_items as _session_items
+from tallystick.integrations._stores import session_items
 from tallystick.integrations._stores.values import unpack, unpack_all
 
 _TRANSCRIPT: Final = re.compile(r".+/transcripts/[^/]+/(main|sub/[^/]+)")
@@ -40,7 +40,7 @@ async def of_openai_agents(source: Source) -> Conversation | None:
     entries = state["items"]["blocks" in state :]
     if not state["items"] or not all(len(each) == 1 and _TAG.fullmatch(*each) for each in entries):
         return None
-    items = await _session_items.newest(source.client, entries, state.get("blocks", ()), source.limit + 1)
+    items = await session_items.newest(source.client, entries, state.get("blocks", ()), source.limit + 1)
     messages = [message for item in items for message in openai_messages(item)]
     return Conversation("OpenAI Agents SDK", messages, has_earlier=len(items) > source.limit)
 

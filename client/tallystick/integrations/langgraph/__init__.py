@@ -1,9 +1,7 @@
 """LangGraph's checkpoints and its store in Tallystick: `builder.compile(checkpointer=TallystickSaver("./agents"))`.
 
-`saver/saver.py` has the checkpointer, and `store/store.py` the store, with its parts in `store_*.py`. `copying.py` copies data from
-other savers and stores, and `effects/once.py` has `once`, whose steps `effects/calls.py` chooses and whose repeats
-`effects/nested.py` notices. `adapter/run_graph.py` has `run_graph`, `adapter/tasks.py` follows its tasks, and
-`adapter/journal.py` applies the rule of replay to them. The other modules are the parts of the checkpointer.
+`saver/` has the checkpointer, `store/` the store, `effects/` has `once`, and `adapter/` has `run_graph`. `copying.py`
+copies data from other savers and stores.
 """
 
 from tallystick.integrations._versions import requires

@@ -1,4 +1,4 @@
-"""Sessions for the OpenAI Agents SDK. Each is one agent (`_session_items.py`)."""
+"""Sessions for the OpenAI Agents SDK. Each is one agent (`session_items.py`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tallystick._model.json import pointer
 from tallystick._model.log import Operation
 from tallystick._model.names import NAME_CHARS, quote, unquote
 from tallystick.errors import Invalid, NotFound
-from tallystick.integrations._stores import session_items as _session_items
+from tallystick.integrations._stores import session_items
 from tallystick.integrations._stores.attempts import read_and_write
 from tallystick.integrations._stores.connection import Connected, Connection, Done, Store
 from tallystick.integrations._stores.session_items import read_parts, tagged
@@ -143,7 +143,7 @@ class TallystickSession:
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is not None and limit <= 0:
             return []
-        items = await self._connection.call(lambda client: _session_items.get(client, self.agent_name, limit))
+        items = await self._connection.call(lambda client: session_items.get(client, self.agent_name, limit))
         return cast("list[TResponseInputItem]", items)
 
     async def add_items(self, items: list[TResponseInputItem], *, idempotency_key: str | None = None) -> None:
@@ -225,7 +225,7 @@ class TallystickSession:
         return [] if self._long_id is None else [ops.add("/id", await pack(client, self._long_id))]
 
     async def _add_items(self, items: list[TResponseInputItem], key: str | None, client: Client) -> None:
-        await _session_items.add(client, self.agent_name, items, await self._id_operations(client), key)
+        await session_items.add(client, self.agent_name, items, await self._id_operations(client), key)
 
     async def _once(self, scope: Scope, method: str, given: str | int | None, call: Callable[[str], Any]) -> Any:
         target = self.agent_name if method == "add_items" else None
@@ -233,7 +233,7 @@ class TallystickSession:
 
     async def _pop_item(self, key: str | None) -> TResponseInputItem | None:
         async def pop(client: Client) -> object:
-            return await read_and_write(self.agent_name, partial(_session_items.pop, client, self.agent_name, key))
+            return await read_and_write(self.agent_name, partial(session_items.pop, client, self.agent_name, key))
 
         return cast("TResponseInputItem | None", await await_session_mutation(self._connection.call(pop)))
 
@@ -244,7 +244,7 @@ class TallystickSession:
     async def _save_run_state(self, state: Mapping[str, Any], client: Client) -> None:
         packed = await pack(client, state, keep_order=True)
         operations = [ops.set("/run_state", tagged(packed)), *await self._id_operations(client)]
-        await _session_items.append(client, self.agent_name, operations)
+        await session_items.append(client, self.agent_name, operations)
 
     async def _run_state(self, client: Client, *, remove: bool) -> dict[str, Any] | None:
         parts, _ = await read_parts(client, self.agent_name, "/run_state")

@@ -34,7 +34,7 @@ class Origin(msgspec.Struct, frozen=True):
         effect, given, tool_input: as in `Call`.
         identity: for a call of a framework's loop, `KEY/INPUT`: the digests of that loop's key and count, and of its
             input.
-        classes, run_classes: the classes in the arguments of the step and of a plain run; see `runs/serialization/lookalikes.py`.
+        classes, run_classes: the classes in the arguments of the step and of a plain run; see `lookalikes.py`.
         in_handler: `OWN_ERROR` or `STORED_ERROR` if it was made in an `except` or `finally` block.
         arguments: `Call.arguments` as text. Only the records of releases before 0.5.0 lack it.
     """

@@ -9,7 +9,7 @@ from typing import Any, Final, NoReturn, cast
 import orjson
 from msgspec import Raw
 
-from tallystick._model import messages as convert
+from tallystick._model import convert
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import MAIN, Operation
 from tallystick._model.selection import Selection

@@ -113,7 +113,7 @@ class Log(LogClient):
 
 
 def _mutation(message: state_pb2.Mutation) -> Mutation:
-    from tallystick._model import messages as convert
+    from tallystick._model import convert
 
     return convert.mutation(message)
 
