@@ -45,7 +45,7 @@ def find_class(names: list[str], base: type, script: str = "") -> Any:
     """Return the class with these names if this process has it, or None.
 
     A file may run as a script in one process and be imported in another. Its classes are then found by the name of the
-    file, as its steps are.
+    file, as its steps are. The errors of Tallystick itself are found in whichever of its modules they now are.
 
     Args:
         script: the module that `__main__` stood for in the process that stored the names. 0.3.0 didn't store it, so
@@ -56,7 +56,7 @@ def find_class(names: list[str], base: type, script: str = "") -> Any:
     import_pending(names[0])
     file, namesakes = (script if names[0] == "__main__" else names[0]).rpartition(".")[2], []
     for kind in _classes_named(names[1], base):  # It may be defined in a class or a function, or at run time.
-        if class_name(kind) == names:
+        if class_name(kind) == names or (base is BaseException and _is_ours(names) and _is_ours(class_name(kind))):
             return kind
         if "__main__" in (class_name(kind)[0], names[0]):
             namesakes.append(kind)
@@ -128,6 +128,10 @@ def why_uncertain(classes: list[list[str]], script: str) -> str:
     # `with_local_bases` sees to the classes that a function defines.
     is_ambiguous = _LOCAL not in names[1] and sum(error_classes(each) == classes for each in namesakes) > 1
     return "this process has several classes of that name" if is_ambiguous else ""
+
+
+def _is_ours(names: list[str]) -> bool:
+    return names[0].startswith("tallystick.")
 
 
 def _has_bases(kind: type, classes: list[list[str]]) -> bool:

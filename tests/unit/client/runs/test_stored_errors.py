@@ -228,6 +228,13 @@ def test_an_error_that_is_too_large_as_a_whole_keeps_its_classes_and_small_value
         len(rebuilt.exceptions[1].body)
 
 
+@pytest.mark.parametrize(("module", "is_found"), [("tallystick._earlier_place", True), ("shop.errors", False)])
+def test_an_error_of_tallystick_is_found_after_its_module_has_moved(module, is_found):
+    stored = stored_error(tallystick.Conflict("no"))
+    stored["classes"][0][0] = module
+    assert isinstance(rebuilt_error(stored), tallystick.Conflict) is is_found
+
+
 def _local_class():
     class LocalError(Exception): ...
 
