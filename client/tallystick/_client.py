@@ -14,11 +14,9 @@ from tallystick._cluster.members import Members
 from tallystick._cluster.status import read_any_status, read_status, read_statuses
 from tallystick._common.encryption.store_keys import StoreKeys, store_keys_of
 from tallystick._common.extras import install_advice
-from tallystick._common.keyed_locks import KeyedLocks
 from tallystick._common.shield import shield
 from tallystick._connection.endpoint import Endpoint, Endpoints
 from tallystick._connection.environment import Environment, SystemEnvironment
-from tallystick._connection.session import Session
 from tallystick._connection.tls import TLS, Certificates
 from tallystick._connection.token import Token, TokenLike
 from tallystick._connection.watch import watch
@@ -32,8 +30,6 @@ from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._shared.calls import ClientCalls
 from tallystick._shared.paged_read import PagedRead
-from tallystick._shared.rate_spacing import RateSpacing
-from tallystick._shared.shared_timer import SharedTimer
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.overview import read_overview
@@ -56,7 +52,6 @@ from tallystick.schemas.known_schemas import KnownSchemas, SchemaKnowledge
 from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import SchemaVersionCache
 from tallystick.secrets.client_secrets import Secrets
-from tallystick.secrets.guard import Guard
 from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.subject_keys import SubjectKeys
 from tallystick.teams.team import Team
@@ -115,20 +110,24 @@ class Client:
         keys, entries = store_keys_of(store_key, store_old_key), _secret_entries(secrets)
         runtime = outside or SystemEnvironment()
         pool = _endpoints_of(addresses, tls, bearer, folder, runtime, pinned=pinned, keys=keys, early=early)
-        versions = SchemaVersionCache(KnownSchemas(schemas))
-        kind = _traced_calls() if tracing else ClientCalls
-        calls = kind(pool, timeout_s=timeout_s, runtime=runtime, token=bearer)
-        calls.versions, calls.trackers, calls.store_keys = versions, _trackers(observe), keys
-        calls.running_steps, calls.slow_steps, calls.contexts_session = KeyedLocks(), SharedTimer(), Session()
-        calls.long_waits = SharedTimer()
-        calls.rate_spacing = RateSpacing()
-        calls.guard, calls.has_previews = _guard_of(entries, calls, redact=redact), previews
-        calls.records_requests = record_requests
-        calls.before_write = None if calls.guard is None else calls.guard.request
+        calls = (_traced_calls() if tracing else ClientCalls)(
+            pool,
+            timeout_s=timeout_s,
+            runtime=runtime,
+            token=bearer,
+            actor=actor,
+            versions=SchemaVersionCache(KnownSchemas(schemas)),
+            trackers=_trackers(observe),
+            store_keys=keys,
+            secret_sources=[each for each in entries if isinstance(each, SecretSource)],
+            redacts=redact,
+            has_previews=previews,
+            records_requests=record_requests,
+        )
         self._secret_entries = entries
         self._namespace = namespace
         self._consistency = consistency
-        self._actor = calls.actor = actor
+        self._actor = actor
         self._data_folder = Path(data_folder) if data_folder is not None else None
         self._use(calls, None if folder is None else _holder_locks(folder))
 
@@ -1029,14 +1028,6 @@ def _secret_entries(given: Iterable[SecretSource | SubjectKeys]) -> tuple[Secret
     if sum(isinstance(each, SubjectKeys) for each in entries) > 1:
         raise Invalid("secrets may have only one store for the keys of subjects", metadata={"field": "secrets"})
     return entries
-
-
-def _guard_of(entries: Sequence[object], calls: ClientCalls, *, redact: bool) -> Guard | None:
-    """Return the guard of a client; None if it has nothing to redact."""
-    sources = [each for each in entries if isinstance(each, SecretSource)]
-    if not (sources or redact):
-        return None
-    return Guard(sources, kinds=redact, clock=calls.runtime.clock, timeout_s=calls.timeout_s)
 
 
 def _endpoints_of(

@@ -23,41 +23,75 @@ from tallystick._shared.rate_spacing import RateSpacing
 from tallystick._shared.shared_timer import SharedTimer
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.leases.lease import ClientLeases
+from tallystick.secrets.guard import Guard
 
 if TYPE_CHECKING:
     from tallystick._client import Client
+    from tallystick._connection.endpoint import Endpoints
+    from tallystick._connection.environment import Environment
+    from tallystick._connection.token import Token
     from tallystick.contexts.run_edits import RunEdits
     from tallystick.schemas.version_cache import SchemaVersionCache
-    from tallystick.secrets.guard import Guard
+    from tallystick.secrets.sources import SecretSource
 
 
 class ClientCalls(Calls):
-    """`Client` sets the attributes. Code that needs none of them takes a plain `Calls`."""
+    """Code that needs none of this state takes a plain `Calls`.
 
+    Attributes:
+        guard: redacts secrets; None unless the program asked for that.
+        store_keys: the keys of the client's own files.
+        contexts_session: the newest known revisions at which contexts were created, deleted or changed in the log.
+        running_steps: held while a step runs, so that a second call of it waits.
+        slow_steps: stores the deferred begins of the steps that take long.
+    """
+
+    # These four send through the calls themselves, so `Client` makes and sets them afterwards.
     client: Client
-    actor: str
-    workflows: Any
-    """The client's `WorkflowStore`, whose module imports this one."""
-    versions: SchemaVersionCache
-    trackers: ReadTracker | TaskReadTrackers
     leases: ClientLeases
     run_edits: Callable[[], RunEdits]
-    has_previews: bool
+    workflows: Any
+    """The client's `WorkflowStore`, whose module imports this one."""
+
     request_bases: Any = None
     """The `Bases` of recorded requests, whose module imports this one."""
     is_tracing = False
-    guard: Guard | None
-    """Redacts secrets; None unless the program asked for that."""
-    store_keys: StoreKeys
-    """The keys of the client's own files."""
-    running_steps: KeyedLocks
-    """Held while a step runs, so that a second call of it waits."""
-    slow_steps: SharedTimer
-    long_waits: SharedTimer
-    """Stores the deferred begins of the steps that take long."""
-    rate_spacing: RateSpacing
-    contexts_session: Session
-    """The newest known revisions at which contexts were created, deleted or changed in the log."""
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        *,
+        timeout_s: float,
+        runtime: Environment,
+        token: Token | None,
+        actor: str,
+        versions: SchemaVersionCache,
+        trackers: ReadTracker | TaskReadTrackers,
+        store_keys: StoreKeys,
+        secret_sources: Sequence[SecretSource],
+        redacts: bool,
+        has_previews: bool,
+        records_requests: bool,
+    ) -> None:
+        super().__init__(endpoints, timeout_s=timeout_s, runtime=runtime, token=token)
+        self.actor = actor
+        self.versions = versions
+        self.trackers = trackers
+        self.store_keys = store_keys
+        self.guard: Guard | None = None
+        if secret_sources or redacts:
+            self.guard = Guard(secret_sources, kinds=redacts, clock=runtime.clock, timeout_s=self.timeout_s)
+            self.before_write = self.guard.request
+        self.has_previews = has_previews
+        self.records_requests = records_requests
+        self.contexts_session = Session()
+        self._make_loop_state()
+
+    def _make_loop_state(self) -> None:
+        self.running_steps = KeyedLocks()
+        self.slow_steps = SharedTimer()
+        self.long_waits = SharedTimer()
+        self.rate_spacing = RateSpacing()
 
     @property
     def observing(self) -> ReadTracker:
@@ -89,8 +123,7 @@ class ClientCalls(Calls):
 
     def _leave_loop(self) -> None:
         super()._leave_loop()
-        self.running_steps, self.slow_steps, self.rate_spacing = KeyedLocks(), SharedTimer(), RateSpacing()
-        self.long_waits = SharedTimer()
+        self._make_loop_state()
 
 
 def calls_of(client: Client) -> ClientCalls:

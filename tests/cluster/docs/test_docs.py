@@ -40,7 +40,6 @@ TLS_PAGES: Final = {"docs/operations/deploy.md": "\nann\n", "docs/operations/acc
 LONG_PAGES: Final = {
     "docs/tutorials/test-an-agent.md",
     "docs/guides/testing-simulation.md",
-    "docs/guides/testing.md",
     "docs/operations/recover.md",
 }
 """Pages that run whole test suites and searches, or that start several clusters."""
