@@ -38,10 +38,12 @@ class Place:
     Attributes:
         rounds: of the loops around it.
         lane: an argument of all calls, since the guide asks for different arguments in parallel tasks.
+        handled: the error of the innermost handler.
     """
 
     rounds: str = ""
     lane: str = ""
+    handled: Exception | None = None
 
     def site(self, statement: Statement) -> str:
         return f"s{statement.number}{self.rounds}"
@@ -106,7 +108,7 @@ async def _try(statement: Statement, calls: Calls, place: Place, last: str) -> s
     try:
         return await execute(statement.blocks[0], calls, place, last)
     except FAILURES as error:
-        return await execute(statement.blocks[1], calls, place, outcome_of(error))
+        return await execute(statement.blocks[1], calls, replace(place, handled=error), outcome_of(error))
 
 
 async def _finally(statement: Statement, calls: Calls, place: Place, last: str) -> str:
@@ -117,8 +119,10 @@ async def _finally(statement: Statement, calls: Calls, place: Place, last: str) 
             await execute(statement.blocks[1], calls, place, last)
 
 
-async def _raise(*_: object) -> str:
-    raise
+async def _raise(_statement: Statement, _calls: Calls, place: Place, _last: str) -> str:
+    """A bare `raise` won't do: between a cancel and the next wait, Python hides the errors that callers handle."""
+    assert place.handled is not None
+    raise place.handled
 
 
 async def _raise_own(statement: Statement, _calls: Calls, place: Place, _last: str) -> str:

@@ -52,6 +52,11 @@ def test_a_handler_raises_its_own_error_once_for_a_failed_cleanup_and_once_for_t
     passes(844192877, ["recovered"], generate(844192877, BASIC_KINDS))
 
 
+def test_a_handler_raises_its_error_again_after_a_time_limit():
+    for seed in range(8):
+        passes(seed, ["late"], block_of(("try", ["plain"], [("wait_for", ["stalled"], []), "raise"])))
+
+
 @pytest.mark.slow
 def test_a_later_result_does_not_overtake_a_failure_while_another_task_writes_notes():
     passes(311934895, ["sometimes"], generate(311934895, BASIC_KINDS))
