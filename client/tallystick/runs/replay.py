@@ -743,8 +743,10 @@ class Replay:
             if self.notes.unwritten:
                 await self.notes.write()
             # A replay has to know that a tool has begun, since a guardrail may now refuse it. The same goes
-            # for whatever follows a timeout, or the replay would make the call that was cut off again.
-            needs_begin = step.is_tool or step.is_budgeted or (CUT in self.notes.kinds and self.notes.has_any(CUT))
+            # for whatever follows a timeout, or the replay would make the call that was cut off again, and for
+            # a cleanup, or a replay that gets the cancel elsewhere could leave it unfinished.
+            follows_cut = CUT in self.notes.kinds and self.notes.has_any(CUT)
+            needs_begin = step.is_tool or step.is_budgeted or follows_cut or CANCELLED in self.notes.kinds
             return await self.log.step(
                 call.name,
                 effect,

@@ -5,6 +5,9 @@ the lines at which its tasks waited outside calls. It also notes which of those 
 continued, as a step does that catches it. A later execution holds back those calls and all later ones, whatever is
 stored for them, until the code is at that place again. It then cancels the code in the same way.
 
+Code that waits for something outside steps may miss that place, and gets the cancel at its next call. The journal then
+holds the run unless it repeats the calls of its cleanup.
+
 A first cancel waits until the code has repeated the run's history, so that it can't skip a `try` block.
 
 Threads can't be interrupted, so each gets the cancel in one of its calls. `ThreadCancels` says which threads do.
@@ -158,7 +161,13 @@ class Cancellation:
         """Return whether the function has not got a cancel that ended an earlier execution or one of its threads."""
         is_missed = self._earlier is not None and not self.is_delivered
         if is_missed:
-            self._warn_of_other_place()
+            self._notes.warn(
+                f"a cancelled run of workflow {self._stored.workflow} was executed again and did not come back to the "
+                "place where it had been, so check whether a part of its cleanup was skipped. Either its code has "
+                "changed, or it waits for something outside steps: put slow work into steps, and use agent.sleep for "
+                "timers",
+                code=WarningCode.REPLAY_STRAYED,
+            )
         return is_missed or self._threads.is_due(None)
 
     def warn_if_outrun(self) -> None:
@@ -459,8 +468,6 @@ class Cancellation:
 
     def _take_in_threads(self, tasks: dict[str, PoolTask | None]) -> None:
         keys = [self._outermost.get(name, "") for name in tasks]
-        if self._earlier and not (any(map(self._was_reached, keys)) or any(map(self._threads.is_due, tasks.values()))):
-            self._loop.call_soon_threadsafe(self._warn_of_other_place)
         for task in tasks.values():
             self._threads.take(task, Cancelled)
         self._mark_delivered()
@@ -478,7 +485,7 @@ class Cancellation:
             return
         is_same_place = await self._until_due()
         written = await self._finish_writes() if self._earlier is None else set()
-        self._deliver(is_same_place=is_same_place)
+        self._deliver()
         held = dict(self._held)
         await self._scope.order.wait(math.inf)  # By then it has reached the calls that the function's task awaits.
         for key, released in held.items():
@@ -523,12 +530,10 @@ class Cancellation:
             news = [self._news, *self._code.survey().wake_ups()]
             await asyncio.wait(news, timeout=_LOOK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
 
-    def _deliver(self, *, is_same_place: bool) -> None:
+    def _deliver(self) -> None:
         if self._earlier is None:
             self._note_place(list(self._open))
             self._suspension.expect_cancel()  # Only the first time, or a shielded wait could wake the run for ever.
-        elif not (is_same_place or self._is_stopped or (self._to_reach and self._to_reach <= self._held.keys())):
-            self._warn_of_other_place()
         self._mark_delivered()
         self._reached, self._code.stop_at = set(self._open), ""
         self._threads.take(None, Cancelled)
@@ -604,14 +609,6 @@ class Cancellation:
 
     def _note_key(self, what: str, key: str) -> str:
         return digest_of([what, key, self._retries])
-
-    def _warn_of_other_place(self) -> None:
-        self._notes.warn(
-            f"a cancelled run of workflow {self._stored.workflow} was executed again and did not come back to the "
-            "place where it had been, so check whether a part of its cleanup was skipped. Either its code has changed, "
-            "or it waits for something outside steps: put slow work into steps, and use agent.sleep for timers",
-            code=WarningCode.REPLAY_STRAYED,
-        )
 
 
 def _is_write(call: Call) -> bool:

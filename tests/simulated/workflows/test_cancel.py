@@ -218,6 +218,58 @@ async def test_a_cancel_in_a_loop_without_calls_comes_in_the_same_round_again(cl
 
 
 @tallystick.step
+async def release(job):
+    is_first = "releasing" not in happened
+    happened.append("releasing")
+    await asyncio.sleep(100 if is_first else 0)
+    happened.append(["released", job])
+
+
+@tallystick.workflow
+async def polling(agent, first_polls, later_polls):
+    for job, polls in enumerate(later_polls if "releasing" in happened else first_polls):
+        try:
+            for _ in range(polls):
+                await asyncio.sleep(1)
+            await note(job)
+        except asyncio.CancelledError:
+            await release(job)
+            raise
+
+
+@pytest.mark.slow(keep=1)
+@pytest.mark.parametrize(
+    ("first_polls", "later_polls", "job"),
+    [
+        pytest.param([9], [2], 0, id="the loop ends earlier"),
+    ],
+)
+@simulated()
+async def test_a_replay_finishes_the_cleanup_of_a_loop_that_polls(cluster, client, first_polls, later_polls, job):
+    run = await client.agent("a").start(polling, first_polls, later_polls)
+    async with killed_afterwards(cluster, polling):
+        await asyncio.sleep(4.5)
+        await run.cancel()
+        await has_happened("releasing")
+    async with client.worker(polling):
+        with pytest.raises(RunCancelled):
+            await run.result(timeout_s=100)
+    assert (happened[-1], list((await run.info()).warnings)) == (["released", job], [])
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_replay_that_misses_the_cancel_is_held_if_it_lacks_a_begun_cleanup(cluster, client):
+    run = await client.agent("a").start(polling, [9], [])
+    async with killed_afterwards(cluster, polling):
+        await asyncio.sleep(4.5)
+        await run.cancel()
+        await has_happened("releasing")
+    async with client.worker(polling):
+        assert (await is_held(run)).divergence.code == "missing_call"
+
+
+@tallystick.step
 async def dictate():
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(100)
