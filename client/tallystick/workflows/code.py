@@ -145,7 +145,8 @@ class Code:
 
         Otherwise `gather(return_exceptions=True)` would return that exception, and a wait for a queue would never end.
         """
-        for task in list(self._calls):  # The next execution gives their errors to the code.
+        own = [task for task in self._run.tasks if self._is_own(task.get_context())]
+        for task in (*self._calls, *own):  # The next execution gives their errors to the code.
             task.add_done_callback(retrieve)
         if not (assumptions.hold() or self.main is None or self.is_main_in_call or self.main.cancelling()):
             self.main.cancel()

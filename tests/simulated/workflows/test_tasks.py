@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 
 import pytest
 
@@ -69,11 +70,15 @@ async def gathering(agent, where):
     async def in_task(work):
         return await asyncio.create_task(work)
 
+    async def fail():
+        raise ValueError("before any call")
+
     async def gather():
         try:
             naps = [agent.sleep(5, key="short"), agent.sleep(60, key="long")]
             naps = map(in_task, naps) if where == "deep" else naps
-            happened.append(await asyncio.gather(*naps, return_exceptions=True))
+            others = [fail()] if where == "beside a failure" else []
+            happened.append((await asyncio.gather(*naps, *others, return_exceptions=True))[:2])
         finally:
             happened.append(await asyncio.gather(note("tidied"), return_exceptions=True))
 
@@ -81,10 +86,11 @@ async def gathering(agent, where):
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.parametrize("where", ["function", "task", "deep"])
+@pytest.mark.parametrize("where", ["function", "task", "deep", "beside a failure"])
 @simulated()
 async def test_gather_never_returns_the_suspension_as_a_value(cluster, client, caplog, where):
     await client.agent("a").run(gathering, where)
+    gc.collect()  # asyncio reports an error that nobody has retrieved when it frees the task.
     assert (happened, caplog.messages) == ([[None, None], "tidied", ["tidied"]], [])
 
 
