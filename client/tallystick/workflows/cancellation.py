@@ -190,6 +190,7 @@ class Cancellation:
             self._tasks[call.name] = POOL_TASK.get()
         if not inside:
             self.open[call.key], self._open[call.key] = call, cancels_of_task()
+            self._code.call_begins()
 
     def call_ends(self, call: Call, error: BaseException | None) -> None:
         """Record that the code gets the outcome of a call."""
@@ -547,7 +548,7 @@ class Cancellation:
         if self._returned < place["returned"] or not self._to_reach <= self._held.keys():
             return False
         if place["position"]:
-            return self._is_stopped
+            return self._code.is_at_stop
         return Counter(place["places"]) <= Counter(self._code.places())
 
     def _is_due_elsewhere(self) -> bool:
@@ -561,14 +562,10 @@ class Cancellation:
             is_on_its_way = not (self._held or self._stored.recoveries)
         else:
             may_come = (not self._held or code.has_hidden_tasks) and self._held.keys() < self._to_reach
-            is_on_its_way = code.may_continue() or (may_come and not self._is_stopped)
+            is_on_its_way = code.may_continue() or (may_come and not code.is_at_stop)
         if is_on_its_way:
             return False
-        return bool(self._held) or self._is_stopped or (quiet_s >= _QUIET_S and not code.survey().has_timer())
-
-    @property
-    def _is_stopped(self) -> bool:
-        return bool(self._code.stop_at) and self._code.stop_at == self._code.position
+        return bool(self._held) or code.is_at_stop or (quiet_s >= _QUIET_S and not code.survey().has_timer())
 
     def _tell_news(self) -> None:
         if self._news is not None and not self._news.done():

@@ -7,9 +7,10 @@ import contextvars
 import functools
 import threading
 import types
-from collections import ChainMap
+from collections import ChainMap, defaultdict
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -33,6 +34,25 @@ EXECUTING: Final[set[ref[asyncio.Future[object]]]] = set()
 """The futures of the workflows' functions that this process is executing."""
 
 
+@dataclass(slots=True)
+class _Visits:
+    """How often the function's task has waited at one line.
+
+    Each of its calls ends a stay there, so that a loop which has polled more or less often doesn't shift later ones.
+    """
+
+    stays: int = 0
+    in_stay: int = 0
+    total: int = 0
+    calls_before: int = -1
+
+    def add(self, calls_before: int) -> None:
+        if calls_before != self.calls_before:
+            self.stays, self.in_stay, self.calls_before = self.stays + 1, 0, calls_before
+        self.in_stay += 1
+        self.total += 1
+
+
 class Code:
     """The running function of a workflow, with the tasks and threads that it has started outside steps.
 
@@ -51,10 +71,10 @@ class Code:
         self.stop_at = ""
         self._scope, self._run = scope, scope.run
         self._coroutine: object = None
-        self._main_calls = 0
+        self._main_calls = self._main_calls_begun = 0
         self._loop_calls: dict[object, int] = {}
         self._place = ""
-        self._visits: dict[str, int] = {}
+        self._visits: dict[str, _Visits] = defaultdict(_Visits)
         self._earlier_cancels: dict[asyncio.Task[object], int] | None = None
         """How often each task had been cancelled before the run's cancel. A `TaskGroup` can leave such a count."""
 
@@ -71,7 +91,15 @@ class Code:
     @property
     def position(self) -> str:
         """A digest of the line at which its task waits outside calls, and of how often it has waited there."""
-        return digest_of([self._place, self._visits.get(self._place, 0)])
+        visits = self._visits[self._place]
+        return digest_of([self._place, visits.stays, visits.in_stay])
+
+    @property
+    def is_at_stop(self) -> bool:
+        """Whether its task is at `stop_at`. Releases before 0.5.0 counted all waits at a line together."""
+        if not self.stop_at:
+            return False
+        return self.stop_at in (self.position, digest_of([self._place, self._visits[self._place].total]))
 
     def start(self, function: Callable[[], Any]) -> asyncio.Future[object]:
         """Call the function in the current context."""
@@ -101,6 +129,10 @@ class Code:
         if (earlier := self._earlier_cancels) is not None:
             tasks.update(task for task in self._run.tasks if cancels_of(task) > earlier.get(task, 0))
         return {task for task in tasks if not task.done()}
+
+    def call_begins(self) -> None:
+        """Record that the current task makes a call that a replay makes too."""
+        self._main_calls_begun += asyncio.current_task(self._run.loop) is self._scope.task
 
     def count_call(self, change: int) -> None:
         """Record that the current task begins a call (1) or ends one (-1)."""
@@ -210,10 +242,10 @@ class Code:
             thrown, self._place = None, ""
             if self.main is not None and not self._main_calls and assumptions.hold():
                 self._place = self.survey().place(self.main)
-                self._visits[self._place] = self._visits.get(self._place, 0) + 1
+                self._visits[self._place].add(self._main_calls_begun)
             try:
                 yield awaited
-                if self.stop_at and self.stop_at == self.position:
+                if self.is_at_stop:
                     yield from self._stopped()
             except BaseException as error:  # noqa: BLE001 - the coroutine gets it
                 thrown = error

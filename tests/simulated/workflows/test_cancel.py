@@ -9,7 +9,9 @@ import pytest
 
 import tallystick
 from tallystick import RunCancelled
+from tallystick._model.digests import digest_of
 from tallystick.runs.pitfalls import warn_once
+from tallystick.workflows.code import Code
 from tallystick.workflows.execution import Execution
 from tests.simulated.workflows.harness import (
     happened,
@@ -239,21 +241,28 @@ async def polling(agent, first_polls, later_polls):
 
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
-    ("first_polls", "later_polls", "job"),
+    ("first_polls", "later_polls", "job", "is_old"),
     [
-        pytest.param([9], [2], 0, id="the loop ends earlier"),
+        pytest.param([9], [2], 0, False, id="the loop ends earlier"),
+        pytest.param([1, 9], [9, 9], 1, False, id="an earlier loop takes longer"),
+        pytest.param([3, 99], [3, 99], 1, True, id="an earlier release has stored the cancel"),
     ],
 )
 @simulated()
-async def test_a_replay_finishes_the_cleanup_of_a_loop_that_polls(cluster, client, first_polls, later_polls, job):
+async def test_a_replay_finishes_the_cleanup_of_a_loop_that_polls(
+    cluster, client, monkeypatch, first_polls, later_polls, job, is_old
+):
     run = await client.agent("a").start(polling, first_polls, later_polls)
+    if is_old:
+        monkeypatch.setattr(Code, "position", property(lambda code: digest_of([code._place, 5])))
     async with killed_afterwards(cluster, polling):
         await asyncio.sleep(4.5)
         await run.cancel()
         await has_happened("releasing")
+    monkeypatch.undo()
     async with client.worker(polling):
         with pytest.raises(RunCancelled):
-            await run.result(timeout_s=100)
+            await run.result(timeout_s=30)
     assert (happened[-1], list((await run.info()).warnings)) == (["released", job], [])
 
 
