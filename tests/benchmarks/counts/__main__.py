@@ -89,7 +89,7 @@ async def started(role, endpoints, variables):
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        HERE / "tests/benchmarks/counts/roles.py",
+        HERE / "roles.py",
         role,
         endpoints,
         stdin=pipe,

@@ -407,7 +407,7 @@ def test_steps_of_two_files_with_one_name_stay_apart(agent, twins):
 SPAWNING = """
 import multiprocessing, sys
 import tallystick
-from tallystick.runs import identity as names
+from tallystick.runs.call_identity import identity as names
 
 folder, agent, first = sys.argv[1:]
 if __name__ != "__main__" and first == "as-released":
