@@ -1,4 +1,4 @@
-"""Reads and writes runs, budgets and schedules, and joins the other parts of the tables of `workflow_schema`."""
+"""Reads and writes runs, and joins the other parts of the tables of `workflow_schema`."""
 # ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
@@ -6,32 +6,30 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from itertools import product
-from typing import Final, cast
+from typing import Final
 
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import (
-    Budget,
     Cancel,
     Mark,
     PendingCancel,
     Reach,
     RunRecord,
     RunStatus,
-    Schedule,
     Text,
     WaitKind,
     Work,
 )
 from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.limits import COUNTED_WORKFLOWS
-from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
-from tallystick_node.storage.state.due_rows import DUE_SCHEDULES
+from tallystick_node.storage.state.budgets import HAS_BUDGET, Budgets
 from tallystick_node.storage.state.inboxes import Inboxes
 from tallystick_node.storage.state.run_listings import RunListings
 from tallystick_node.storage.state.run_output import RunOutput
-from tallystick_node.storage.state.run_tags import OWNED_TAG_TABLES, SCHEDULE_COLUMNS, tag_rows
+from tallystick_node.storage.state.run_tags import OWNED_TAG_TABLES
 from tallystick_node.storage.state.run_waits import LINKS, RunWaits
+from tallystick_node.storage.state.schedules import Schedules
 from tallystick_node.storage.state.timers_and_queued_runs import DueWork
 from tallystick_node.storage.state.workflow_rows import AGENT, IN_QUEUE, QUEUE_ORDER, WorkerNews
 from tallystick_node.storage.state.workflow_schema import TABLES_OF_AGENTS, TABLES_OF_RUNS
@@ -44,7 +42,6 @@ _HAS_DESCENDANTS: Final = f"""EXISTS ({_OPEN_CHILD} = runs.number) OR EXISTS (
     SELECT 1 FROM run_waits WHERE run = runs.number AND {LINKS} AND (
         EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
         OR EXISTS ({_OPEN_CHILD} = CAST(name AS INTEGER))))"""
-_HAS_BUDGET: Final = "EXISTS (SELECT 1 FROM budgets WHERE budgets.number = runs.number AND is_tightest)"
 _OF_EARLIER_LINK: Final = f"""SELECT 1 FROM run_waits WHERE run = runs.parent AND kind = {Mark.LINK}
     AND runs.number <= CAST(name AS INTEGER)"""
 _IS_NEEDED: Final = f"""CASE WHEN parent > 0
@@ -53,10 +50,8 @@ _IS_NEEDED: Final = f"""CASE WHEN parent > 0
     ELSE {_HAS_DESCENDANTS} END"""
 
 
-class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
+class SqlWorkflowTables(Schedules, Budgets, RunWaits, DueWork, Inboxes, RunListings, RunOutput):
     """SQLite implementation of `tallystick_node.core.workflows.records.WorkflowTables`, and the queries of the API."""
-
-    # Runs.
 
     def run(self, target: Target, run_id: str) -> RunRecord | None:
         names = (target.namespace, target.agent, run_id)
@@ -191,7 +186,7 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         if keeps_needed:
             which += f" status != {RunStatus.FAILED} AND" if with_output else f" NOT {_IS_NEEDED} AND"
             if self.may_have_budgets and not with_output:
-                which += f" NOT ({_HAS_BUDGET} AND ({_HAS_DESCENDANTS})) AND"
+                which += f" NOT ({HAS_BUDGET} AND ({_HAS_DESCENDANTS})) AND"
         order = "ORDER BY ended_unix_ms, number LIMIT ?"
         return self._runs(f"INDEXED BY {which} status >= 4 AND ended_unix_ms < ? {order}", before_unix_ms, limit)
 
@@ -280,62 +275,6 @@ class SqlWorkflowTables(DueWork, Inboxes, RunListings, RunOutput, RunWaits):
         row, buffered = (number, int(which), text), self._to_buffer()
         buffered.texts[number, which] = (*row, self._record_change("run_texts", row_sum(*row)))
         buffered.text_bytes += len(text)
-
-    # Budgets.
-
-    def budget(self, number: int) -> Budget | None:
-        rows = self._look_up("budgets", "WHERE number = ?", number)
-        return Budget(*rows[0]) if rows else None
-
-    def budgeted_runs(self, target: Target) -> Sequence[int]:
-        query = f"SELECT number FROM runs WHERE {AGENT} AND {_HAS_BUDGET} ORDER BY number"
-        return [row[0] for row in self._sql.rows(query, target[:2])] if self.may_have_budgets else ()
-
-    def save_budget(self, budget: Budget) -> None:
-        self.link_runs()
-        self._put("budgets", [int(each) if isinstance(each, int) else each for each in budget])
-
-    def remove_budget(self, number: int) -> None:
-        if self.budget(number) is not None:  # As in `save_mark`.
-            self._delete("budgets", "number = ?", number)
-
-    # Schedules.
-
-    def schedule(self, target: Target, name: str) -> Schedule | None:
-        return next(iter(self._schedules(f"WHERE {AGENT} AND name = ?", *target[:2], name)), None)
-
-    def count_schedules(self, target: Target) -> int:
-        return self._number(f"SELECT count(*) FROM schedules WHERE {AGENT}", *target[:2])
-
-    def schedules(self, namespace: str, prefix: str, after: tuple[str, str], limit: int) -> Sequence[Schedule]:
-        """Return the schedules after an agent and a name, in that order."""
-        which = (
-            "WHERE namespace = ? AND agent >= ? AND agent < ? AND (agent, name) > (?, ?) ORDER BY agent, name LIMIT ?"
-        )
-        return self._schedules(which, namespace, max(prefix, after[0]), prefix + AFTER_ANY_NAME, *after, limit)
-
-    def due_schedules(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[Schedule]:
-        """Return the schedules that are due until a time, the earliest first."""
-        due = self._due(DUE_SCHEDULES, work, until_unix_ms, limit)
-        return [each for _, number in due for each in self._schedules("WHERE number = ?", number)]
-
-    def save_schedule(self, schedule: Schedule) -> None:
-        self._put("schedules", cast("Sequence[Value]", schedule[:SCHEDULE_COLUMNS]))
-        tags, priority = self._tags_and_priority(schedule.number)
-        if (tags, priority) != (schedule.tags, schedule.priority):
-            self._remove_tags(schedule._replace(tags=tags, priority=priority))
-            for table, row in tag_rows(schedule):
-                self._put(table, row)
-        self._due_rows.note(DUE_SCHEDULES, schedule, schedule.due_unix_ms)
-        self._note(Target(schedule.namespace, schedule.agent), [WorkerNews(schedule.workflow, is_for_all=True)])
-
-    def remove_schedule(self, schedule: Schedule) -> None:
-        self._delete("schedules", "number = ?", schedule.number)
-        self.remove_budget(schedule.number)
-        self._remove_tags(schedule)
-
-    def _schedules(self, which: str, *values: Value) -> list[Schedule]:
-        return [Schedule(*row, *self._tags_and_priority(row[0])) for row in self._select("schedules", which, *values)]
 
 
 def pause_workflows(sql: SqliteConnection) -> None:
