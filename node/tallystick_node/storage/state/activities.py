@@ -3,6 +3,7 @@
 The metrics get their numbers of runs here too. Each query reads a limited number of rows. Checksums are verified only
 of the rows whose content is returned to clients.
 """
+# ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
 
@@ -15,6 +16,7 @@ from tallystick._model.step_names import BOOKKEEPING
 from tallystick_node.core import limits as core_limits
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import MutationEvent
+from tallystick_node.core.steps import StepStatus
 from tallystick_node.core.types import LogRecord
 from tallystick_node.core.workflows.records import RunStatus
 from tallystick_node.storage import limits
@@ -28,7 +30,8 @@ LONG_LOG: Final = "?"
 """In place of the newest step of a log whose steps must be searched in batches, by `newest_step`."""
 
 _SHORT_LOG_MUTATIONS: Final = 128
-_STEP: Final = "iif(status = 2 AND name GLOB 'run::*.ended', NULL, status || name)"
+_STEP: Final = f"iif(status = {StepStatus.COMPLETED} AND name GLOB 'run::*.ended', NULL, status || name)"
+_STEP_END: Final = f"SELECT ended_seq FROM steps WHERE log = ? AND name = ? AND status = {StepStatus.COMPLETED}"
 _BOOKKEEPING: Final = f"run::{'?' * 16}:{'?' * 8}:{BOOKKEEPING}*"
 _WITH_STATUS: Final = "FROM runs INDEXED BY runs_by_status WHERE status = ?"
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
@@ -37,7 +40,7 @@ _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 _FAILED_RUN: Final = f"""
     CASE WHEN e.change IS NOT NULL THEN (SELECT iif(status = {RunStatus.FAILED.value}, number, 0) FROM (
         SELECT number, status, epoch FROM runs INDEXED BY runs_by_agent WHERE namespace = l.namespace
-            AND agent = l.agent ORDER BY number DESC LIMIT {core_limits.QUEUED_RUNS}) WHERE epoch = e.epoch) END"""  # noqa: S608
+            AND agent = l.agent ORDER BY number DESC LIMIT {core_limits.QUEUED_RUNS}) WHERE epoch = e.epoch) END"""
 
 # A lease outlives its agent, so one that ended before a log's first mutation says nothing about that log.
 _LOGS: Final = f"""
@@ -49,7 +52,7 @@ _LOGS: Final = f"""
         {_FAILED_RUN}
     FROM logs AS l LEFT JOIN leases AS e
         ON e.namespace = l.namespace AND e.agent = l.agent AND e.branch = 'main' AND e.change IN (2, 3)
-    WHERE l.namespace = ? AND l.branch = 'main' AND l.agent"""  # noqa: S608
+    WHERE l.namespace = ? AND l.branch = 'main' AND l.agent"""
 
 _CHANGED: Final = """
     SELECT l.agent FROM (SELECT DISTINCT log FROM events WHERE position > ?2 AND position <= ?3) AS e
@@ -113,7 +116,7 @@ class ActivityQueries:
         batch = f"SELECT number {_WITH_STATUS} AND namespace = ? AND number > ? ORDER BY number LIMIT ?"
         total, after, size = 0, 0, limits.RUNS_COUNTED_AT_ONCE
         while True:
-            query = f"SELECT count(*), max(number) FROM ({batch})"  # noqa: S608
+            query = f"SELECT count(*), max(number) FROM ({batch})"
             count, after = self._sql.rows(query, (status.value, namespace, after, size))[0]
             total += int(count)
             yield
@@ -125,7 +128,7 @@ class ActivityQueries:
         newest: tuple[int, str | None] = (0, None)
         for after, last in step_batches(self._sql, log):
             seq, step = self._sql.rows(
-                f"SELECT seq, {_STEP} FROM (SELECT max(begun_seq) AS seq, status, name FROM steps"  # noqa: S608
+                f"SELECT seq, {_STEP} FROM (SELECT max(begun_seq) AS seq, status, name FROM steps"
                 " WHERE log = ? AND name > ? AND name <= ? AND (? OR name NOT GLOB ?))",
                 (log, after, last, with_bookkeeping, _BOOKKEEPING),
             )[0]
@@ -147,7 +150,7 @@ class ActivityQueries:
 
     def step_end(self, log: LogRecord, name: str) -> MutationEvent | None:
         """Return the mutation that completed a step, or None if there is none any more."""
-        row = self._sql.row("SELECT ended_seq FROM steps WHERE log = ? AND name = ? AND status = 2", (log.number, name))
+        row = self._sql.row(_STEP_END, (log.number, name))
         return None if row is None else own_mutation(self._sql, log, row[0])
 
     def holding_names(self, namespace: str, after: str, limit: int) -> list[str]:

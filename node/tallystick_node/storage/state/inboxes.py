@@ -9,6 +9,7 @@ from tallystick_node.core.types import Target
 from tallystick_node.core.workflows.records import Message, address
 from tallystick_node.storage.sqlite import Value
 from tallystick_node.storage.state.workflow_rows import AGENT, WorkflowRows
+from tallystick_node.storage.state.workflow_schema import HAS_NOT_ENDED
 
 
 class Inboxes(WorkflowRows):
@@ -18,7 +19,7 @@ class Inboxes(WorkflowRows):
         return self._message(f"WHERE {AGENT} AND key = ?", *target[:2], key)
 
     def first_message(self, target: Target) -> Message | None:
-        turn = f"SELECT number FROM runs INDEXED BY runs_in_queue WHERE {AGENT} AND status < 4 AND has_turn = 1"
+        turn = f"SELECT number FROM runs INDEXED BY runs_in_queue WHERE {AGENT} AND {HAS_NOT_ENDED} AND has_turn = 1"
         firsts = (self.taken_by(target, taker) for taker in ("", address(self._number(turn, *target[:2]))))
         return min(filter(None, firsts), default=None)
 

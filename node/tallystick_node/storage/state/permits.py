@@ -1,4 +1,5 @@
 """Permits and the times of their queues in SQLite."""
+# ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
 
@@ -35,15 +36,20 @@ PERMIT_TABLES: Final = (
     "CREATE INDEX permit_times_served ON permit_times (served_unix_ms)",
 )
 
+_IS_HELD: Final = f"state = {PermitState.HELD}"
+_IS_GIVEN: Final = f"state < {PermitState.WAITING}"
+_IS_WAITING: Final = f"state = {PermitState.WAITING}"
+_IS_WANTED: Final = f"state > {PermitState.HELD}"
 _AGENT: Final = "namespace = ? AND agent = ? AND branch = ?"
-_WANTED_BY_CALLS: Final = """SELECT DISTINCT queue, concurrency FROM permits INDEXED BY permits_nested
-    WHERE state = 3 AND around != '' AND namespace = ? AND instr(' ' || around || ' ', ?) AND around BETWEEN ? AND ?"""
+_WANTED_BY_CALLS: Final = f"""SELECT DISTINCT queue, concurrency FROM permits INDEXED BY permits_nested
+    WHERE {_IS_WAITING} AND around != '' AND namespace = ?
+    AND instr(' ' || around || ' ', ?) AND around BETWEEN ? AND ?"""
 # If a waiter belongs to another run of the agent, the awaited run is queued behind that one.
 _WANTED_BY_RUNS: Final = f"""WITH RECURSIVE below(number) AS (SELECT value FROM json_each(?) UNION
         SELECT CAST(name AS INTEGER) FROM below CROSS JOIN run_waits ON run = number AND kind = {WaitKind.RUN})
     SELECT DISTINCT queue, concurrency FROM below CROSS JOIN runs USING (number)
     CROSS JOIN permits INDEXED BY permits_wanted USING (namespace, agent)
-    WHERE status < {RunStatus.DONE} AND branch = ? AND state > 1 AND +state = 3"""  # noqa: S608 - it has only constants
+    WHERE status < {RunStatus.DONE} AND branch = ? AND {_IS_WANTED} AND +{_IS_WAITING}"""
 
 
 def subject_of(namespace: str, number: int) -> Target:
@@ -95,7 +101,7 @@ class SqlPermitTables:
         return self._of(target, "permits_by_call", "AND call = ? ORDER BY number", call)
 
     def place_of(self, target: Target, queue: bytes, around: Sequence[int]) -> Permit | None:
-        which = "AND state > 1 AND queue = ? AND around = ? ORDER BY number"
+        which = f"AND {_IS_WANTED} AND queue = ? AND around = ? ORDER BY number"
         return next(iter(self._of(target, "permits_wanted", which, queue, " ".join(map(str, around)))), None)
 
     def wanted_under(self, holder: Permit) -> Sequence[Wanted]:
@@ -106,7 +112,7 @@ class SqlPermitTables:
 
     def awaited_limit(self, target: Target) -> str:
         """Return the name of a limit at which an agent waits, or ""."""
-        return "".join(each.limit for each in self._of(target, "permits_wanted", "AND state > 1 LIMIT 1"))
+        return "".join(each.limit for each in self._of(target, "permits_wanted", f"AND {_IS_WANTED} LIMIT 1"))
 
     def in_state(self, queue: bytes, state: PermitState, limit: int) -> Sequence[Permit]:
         return self._permits("WHERE queue = ? AND state = ? ORDER BY number LIMIT ?", queue, int(state), limit)
@@ -122,17 +128,17 @@ class SqlPermitTables:
         self._put("overtaken_permits", (number, self.overtaken(number) + 1))
 
     def count_given(self, queue: bytes) -> int:
-        return self._number("SELECT count(*) FROM permits WHERE queue = ? AND state < 3", queue)
+        return self._number(f"SELECT count(*) FROM permits WHERE queue = ? AND {_IS_GIVEN}", queue)
 
     def count_waiters(self) -> int:
-        return self.count and self._number("SELECT count(*) FROM permits WHERE state > 1")
+        return self.count and self._number(f"SELECT count(*) FROM permits WHERE {_IS_WANTED}")
 
     def has_other_waiter(self, queue: bytes, workflow: str) -> bool:
-        return bool(self._permits("WHERE queue = ? AND state = 3 AND workflow != ? LIMIT 1", queue, workflow))
+        return bool(self._permits(f"WHERE queue = ? AND {_IS_WAITING} AND workflow != ? LIMIT 1", queue, workflow))
 
     def has_lasting_holder(self, queue: bytes) -> bool:
         """Return whether a permit is held that stays while its run is suspended."""
-        return bool(self._permits("WHERE queue = ? AND state = 1 AND outlasts_lease LIMIT 1", queue))
+        return bool(self._permits(f"WHERE queue = ? AND {_IS_HELD} AND outlasts_lease LIMIT 1", queue))
 
     def listed(self, namespace: str, prefix: str, agent: str, name: str, after: int, limit: int) -> Sequence[Permit]:
         """Return the rows after a number, of one agent or else of those with a prefix, and of one limit or all."""

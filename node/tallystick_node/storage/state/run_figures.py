@@ -22,10 +22,11 @@ from tallystick_node.storage import limits
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.run_output import MINUTE_MS
+from tallystick_node.storage.state.workflow_schema import IS_RUNNING
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
 _READY: Final = "runs INDEXED BY runs_ready WHERE ready_unix_ms > 0"
-_RUNNING: Final = "runs INDEXED BY runs_by_holder WHERE status = 2"
+_RUNNING: Final = f"runs INDEXED BY runs_by_holder WHERE {IS_RUNNING}"
 _SCHEDULES: Final = "schedules INDEXED BY schedules_due WHERE TRUE"
 _KEPT: Final = "runs INDEXED BY runs_by_workflow WHERE TRUE"
 

@@ -10,6 +10,7 @@ from tallystick_node.core.workflows.records import RunRecord, RunStatus
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, Value
 from tallystick_node.storage.state.workflow_rows import WorkflowRows
+from tallystick_node.storage.state.workflow_schema import HAS_ENDED
 
 _LISTING_REACHES: Final = (1000, 20_000)
 """How many entries of an index a page of a listing looks at: at first, and if those were too few."""
@@ -44,11 +45,11 @@ class RunListings(WorkflowRows):
         matches = f"{is_own} AND ?4 IN ('', workflow) AND +status IN ({', '.join(map(str, statuses))})"
         period = f"BETWEEN {wanted.since_unix_ms:d} AND {(wanted.until_unix_ms or MAX_INTEGER) - 1:d}"
         if has_period := wanted.since_unix_ms or wanted.until_unix_ms:
-            matches += f" AND iif(status >= 4, ended_unix_ms, created_unix_ms) {period}"
+            matches += f" AND iif({HAS_ENDED}, ended_unix_ms, created_unix_ms) {period}"
         tags = [f"CAST(x'{tag.encode().hex()}' AS TEXT)" for tag in wanted.tags]
         for tag in tags:
             matches += f" AND EXISTS (SELECT 1 FROM tags AS other WHERE other.number = runs.number AND tag = {tag})"
-        by_end = f"SELECT number FROM runs INDEXED BY runs_ended WHERE status >= 4 AND ended_unix_ms {period}"
+        by_end = f"SELECT number FROM runs INDEXED BY runs_ended WHERE {HAS_ENDED} AND ended_unix_ms {period}"
         select = "SELECT number FROM runs INDEXED BY {} WHERE namespace = ?1".format
         by_agent, by_status = select("runs_by_agent"), select("runs_by_status")
         if wanted.workflow:

@@ -1,9 +1,11 @@
 """The tables of tags and priorities. They stand beside `runs` and `schedules`, whose rows keep their older format."""
+# ruff: noqa: S608 - the statements are made of constants
 
 from __future__ import annotations
 
 from typing import Final
 
+from tallystick_node.core.workflows.permit_records import PermitState
 from tallystick_node.core.workflows.records import RunRecord, Schedule
 from tallystick_node.storage.sqlite import Value
 
@@ -39,7 +41,7 @@ UNPAIRED_TAG_ROWS: Final = (
     f"priorities WHERE {_HAS_NO_OWNER}",
     "priorities JOIN runs USING (number) WHERE ready_unix_ms AND number NOT IN (SELECT number FROM urgent_runs)",
     "urgent_runs WHERE (number, ready_unix_ms) NOT IN (SELECT number, ready_unix_ms FROM runs)",
-    "urgent_permits WHERE number NOT IN (SELECT number FROM permits WHERE state = 3)",
+    f"urgent_permits WHERE number NOT IN (SELECT number FROM permits WHERE state = {PermitState.WAITING})",
     "overtaken_permits WHERE number NOT IN (SELECT number FROM permits)",
 )
 """What only a damaged database has."""

@@ -11,7 +11,7 @@ from tallystick_node.core.workflows.records import Mark, RunRecord, RunStatus, W
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.workflow_rows import AGENT, WorkerNews, WorkflowRows
-from tallystick_node.storage.state.workflow_schema import Stage, save_stage
+from tallystick_node.storage.state.workflow_schema import HAS_ENDED, HAS_NOT_ENDED, Stage, save_stage
 
 _UNTIL: Final = "substr(run_waits.name, instr(run_waits.name, '|') + 1)"
 _IS_COLLECTED: Final = f"""EXISTS (SELECT 1 FROM runs CROSS JOIN logs USING (namespace, agent) CROSS JOIN steps
@@ -40,7 +40,7 @@ class RunWaits(WorkflowRows):
 
     def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
         query = (
-            "SELECT number FROM runs INDEXED BY runs_by_parent WHERE status < 4 AND parent = ? AND parent > 0"
+            f"SELECT number FROM runs INDEXED BY runs_by_parent WHERE {HAS_NOT_ENDED} AND parent = ? AND parent > 0"
             " AND number > ? AND number <= ? ORDER BY number LIMIT ?"
         )
         return [row[0] for row in self._sql.rows(query, (parent, after, upto, limit))]
@@ -115,7 +115,7 @@ class RunWaits(WorkflowRows):
     def collectors(self, target: Target) -> Sequence[RunRecord]:
         self._flush()
         numbers = f"""SELECT run FROM runs AS child CROSS JOIN run_waits ON run = parent AND kind = {Mark.COLLECTS}
-            WHERE child.namespace = ? AND child.agent = ? AND child.status >= 4
+            WHERE child.namespace = ? AND child.agent = ? AND child.{HAS_ENDED}
             AND instr(name, ' ' || child.number || ' ') AND NOT {_IS_COLLECTED}"""
         return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", *target[:2])
 

@@ -25,6 +25,7 @@ from tallystick_node.storage.state.due_rows import DueRows
 from tallystick_node.storage.state.permits import SqlPermitTables
 from tallystick_node.storage.state.run_tags import OWNED_TAG_TABLES, tag_rows
 from tallystick_node.storage.state.workflow_schema import (
+    HAS_NOT_ENDED,
     Stage,
     checked_row,
     load_stage,
@@ -34,7 +35,7 @@ from tallystick_node.storage.state.workflow_schema import (
 )
 
 AGENT: Final = "namespace = ? AND agent = ?"
-IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {AGENT} AND status < 4"
+IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {AGENT} AND {HAS_NOT_ENDED}"
 QUEUE_ORDER: Final = "ORDER BY has_turn DESC, due_unix_ms, number"
 _LOSSES_KEPT: Final = 10_000
 _ANSWERS_KEPT: Final = 256

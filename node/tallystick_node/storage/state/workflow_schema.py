@@ -12,12 +12,17 @@ from contextlib import closing
 from operator import itemgetter
 from typing import Any, Final, cast, get_type_hints
 
-from tallystick_node.core.workflows.records import RunRecord
+from tallystick_node.core.workflows.records import RunRecord, RunStatus, Text
 from tallystick_node.storage.checksums import check_sum, row_sum, row_sum_for
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.permits import PERMIT_TABLES
 from tallystick_node.storage.state.run_tags import RUN_COLUMNS, TAG_TABLE_NAMES, UNPAIRED_TAG_ROWS
+
+# SQLite uses a partial index only if the query repeats its condition, so these match the indexes below.
+IS_RUNNING: Final = f"status = {RunStatus.RUNNING}"
+HAS_ENDED: Final = f"status >= {RunStatus.DONE}"
+HAS_NOT_ENDED: Final = f"status < {RunStatus.DONE}"
 
 WORKFLOW_TABLES: Final = (
     """CREATE TABLE workflows (
@@ -147,8 +152,8 @@ def check_workflows(sql: SqliteConnection) -> None:
                 checked_row(sql, table, row)
     unpaired = [
         *UNPAIRED_TAG_ROWS,
-        "permits WHERE run AND run NOT IN (SELECT number FROM runs WHERE status < 4)",
-        "runs WHERE NOT EXISTS (SELECT 1 FROM run_texts WHERE run = number AND which = 1)",
+        f"permits WHERE run AND run NOT IN (SELECT number FROM runs WHERE {HAS_NOT_ENDED})",
+        f"runs WHERE NOT EXISTS (SELECT 1 FROM run_texts WHERE run = number AND which = {Text.ARGUMENTS})",
         *(f"{table} WHERE run NOT IN (SELECT number FROM runs)" for table in TABLES_OF_RUNS),
         *(f"{table} WHERE (namespace, agent) NOT IN (SELECT namespace, agent FROM logs)" for table in TABLES_OF_AGENTS),
     ]

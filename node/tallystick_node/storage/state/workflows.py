@@ -32,12 +32,17 @@ from tallystick_node.storage.state.run_waits import LINKS, RunWaits
 from tallystick_node.storage.state.schedules import Schedules
 from tallystick_node.storage.state.timers_and_queued_runs import DueWork
 from tallystick_node.storage.state.workflow_rows import AGENT, IN_QUEUE, QUEUE_ORDER, WorkerNews
-from tallystick_node.storage.state.workflow_schema import TABLES_OF_AGENTS, TABLES_OF_RUNS
-
-_OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
-_OPEN_CHILD: Final = (
-    "SELECT 1 FROM runs AS child INDEXED BY runs_by_parent WHERE child.status < 4 AND child.parent > 0 AND child.parent"
+from tallystick_node.storage.state.workflow_schema import (
+    HAS_ENDED,
+    HAS_NOT_ENDED,
+    IS_RUNNING,
+    TABLES_OF_AGENTS,
+    TABLES_OF_RUNS,
 )
+
+_OF_HOLDER: Final = f"INDEXED BY runs_by_holder WHERE {IS_RUNNING} AND holder = ?"
+_OPEN_CHILD: Final = f"""SELECT 1 FROM runs AS child INDEXED BY runs_by_parent
+    WHERE child.{HAS_NOT_ENDED} AND child.parent > 0 AND child.parent"""
 _HAS_DESCENDANTS: Final = f"""EXISTS ({_OPEN_CHILD} = runs.number) OR EXISTS (
     SELECT 1 FROM run_waits WHERE run = runs.number AND {LINKS} AND (
         EXISTS (SELECT 1 FROM runs AS below WHERE below.number = CAST(name AS INTEGER))
@@ -45,7 +50,8 @@ _HAS_DESCENDANTS: Final = f"""EXISTS ({_OPEN_CHILD} = runs.number) OR EXISTS (
 _OF_EARLIER_LINK: Final = f"""SELECT 1 FROM run_waits WHERE run = runs.parent AND kind = {Mark.LINK}
     AND runs.number <= CAST(name AS INTEGER)"""
 _IS_NEEDED: Final = f"""CASE WHEN parent > 0
-    THEN EXISTS (SELECT 1 FROM runs AS above WHERE above.number = runs.parent AND above.status NOT IN (4, 6))
+    THEN EXISTS (SELECT 1 FROM runs AS above WHERE above.number = runs.parent
+            AND above.status NOT IN ({RunStatus.DONE}, {RunStatus.CANCELLED}))
         AND NOT EXISTS ({_OF_EARLIER_LINK})
     ELSE {_HAS_DESCENDANTS} END"""
 
@@ -139,7 +145,7 @@ class SqlWorkflowTables(Schedules, Budgets, RunWaits, DueWork, Inboxes, RunListi
 
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
-        query = """SELECT holder, count(*) FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ?
+        query = f"""SELECT holder, count(*) FROM runs INDEXED BY runs_by_holder WHERE {IS_RUNNING} AND namespace = ?
             GROUP BY holder LIMIT ?"""
         rows = self._repeated(self._sql.look_up, query, (namespace, limit + len(self.buffered.stored)))
         counts = dict[str, int](rows)
@@ -188,7 +194,7 @@ class SqlWorkflowTables(Schedules, Budgets, RunWaits, DueWork, Inboxes, RunListi
             if self.may_have_budgets and not with_output:
                 which += f" NOT ({HAS_BUDGET} AND ({_HAS_DESCENDANTS})) AND"
         order = "ORDER BY ended_unix_ms, number LIMIT ?"
-        return self._runs(f"INDEXED BY {which} status >= 4 AND ended_unix_ms < ? {order}", before_unix_ms, limit)
+        return self._runs(f"INDEXED BY {which} {HAS_ENDED} AND ended_unix_ms < ? {order}", before_unix_ms, limit)
 
     def save_run(self, run: RunRecord) -> None:
         before = self._buffer_run(run)
