@@ -23,14 +23,13 @@ from typing import Any, Final
 import grpc
 
 from tallystick._common import call_limits as limits
+from tallystick._common.text_files import decode_token
 from tallystick.errors import TOKEN_HASH_CHARS, TOKEN_HASH_KEY, Invalid, TallystickError, Unavailable
 
 type TokenLike = str | Path | Callable[[], str]
 
 
 _FORM: Final = re.compile(r"[A-Za-z0-9._~+/=-]+")  # RFC 6750
-_MARKS: Final = b"\x00\xef\xbb\xbf\xfe\xff"
-"""A token is ASCII: without these bytes it has no byte order mark and is no longer UTF-16."""
 _TRIAL_S: Final = 5.0
 """A token that is refused later than this after it was read may have worked meanwhile, for a watch without events."""
 _EXPIRED_TRIAL_S: Final = 1.0
@@ -163,7 +162,7 @@ def read_token(path: Path) -> str:
         is_token = path.name.startswith(("tly_", "eyJ"))
         name = "(it looks like a token, not a path)" if is_token else str(path)
         raise _invalid(f"the token file {name} cannot be read: {error.strerror}") from None
-    return _checked(data.translate(None, _MARKS).decode("latin-1"), f"the token file {path}")
+    return _checked(decode_token(data), f"the token file {path}")
 
 
 def _checked(text: object, name: str) -> str:

@@ -24,12 +24,12 @@ from typing import Any, Final, NamedTuple
 import jwt
 
 from tallystick._common.call_limits import TOKEN_CHARS
+from tallystick._common.text_files import decode_text
 from tallystick.errors import Denied
 from tallystick_node.access import limits
 from tallystick_node.access.authentication import behind, expired, unauthenticated
 from tallystick_node.access.identity import Identity
 from tallystick_node.access.limits import IDENTITY_CHARS
-from tallystick_node.config.text_files import decode_text
 
 log: Final = logging.getLogger(__name__)
 

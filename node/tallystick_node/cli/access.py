@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from tallystick import Client, Conflict, Denied, Invalid, Reason, Revision
 from tallystick._common.printable import one_line, printable
+from tallystick._common.text_files import decode_text
 from tallystick._connection.folder.files import folder_from
 from tallystick._model.json import clock, encode, to_time
 from tallystick.access import Caller
@@ -35,7 +36,6 @@ from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.json_input import parse_typed
 from tallystick_node.cli.output import write_json
-from tallystick_node.config.text_files import decode_text
 
 _FILE_BYTES: Final = 16 * limits.DOCUMENT_BYTES
 """Space for indentation and UTF-16."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
 import importlib.util
 import ipaddress
 import re
@@ -18,6 +17,7 @@ import click
 
 import tallystick
 from tallystick._common.extras import install_advice
+from tallystick._common.text_files import marked_encoding
 from tallystick._connection.folder.files import folder_from
 from tallystick._util.server_signals import stopped_by_signals
 from tallystick_node.cli.connection import Connection, connection_options
@@ -204,8 +204,7 @@ def _check_certificate(cert: Path | None, key: Path | None) -> None:
 
 def _read_secret(path: Path) -> str:
     content = path.read_bytes()
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell writes it
-    secret = content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace").strip()
+    secret = content.decode(marked_encoding(content), errors="replace").strip()
     if not _SECRET.fullmatch(secret):
         raise CliError(
             f"{path} must have one line of 16 to 1,024 ASCII characters without spaces",

@@ -9,11 +9,11 @@ import orjson
 
 from tallystick import JSON
 from tallystick._common.printable import size
+from tallystick._common.text_files import decode_text
 from tallystick.errors import Invalid
 from tallystick.json_text import from_text
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.config.text_files import decode_text
 from tallystick_node.core.json_values import JsonValue, check_depth, parse_json
 
 FILE_BYTES: Final = 128 * 1024 * 1024

@@ -14,11 +14,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from tallystick._common.extras import install_advice
+from tallystick._common.text_files import decode_text
 from tallystick_node.config import settings
 from tallystick_node.config.key_settings import check_encryption, key_variables
 from tallystick_node.config.parsers import OFF, read_endpoint, split_address
 from tallystick_node.config.settings import SETTINGS, Setting
-from tallystick_node.config.text_files import decode_text
 from tallystick_node.config.values import ConfigError, Member, NodeConfig, S3Location, TLSConfig
 from tallystick_node.config.variable_checks import check_names, without_quotes
 

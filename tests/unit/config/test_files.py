@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from tallystick._common.text_files import decode_text
 from tallystick_node.cli import main
-from tallystick_node.config.text_files import decode_text
 from tallystick_node.config.tls_files import check_tls_files
 from tallystick_node.config.values import ConfigError, TLSConfig
 

@@ -18,14 +18,13 @@ from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 from tallystick._common.extras import install_advice
+from tallystick._common.text_files import decode_token
 from tallystick.errors import Invalid
 
 VAULT_PATH: Final = re.compile(r"(?!.*(?:^|/)\.\.?(?:/|$))[\w+=.@:-]+(?:/[\w+=.@:-]+)*", re.ASCII)
 """A path without empty parts, `.` and `..`."""
 
 _TOKEN_BYTES: Final = 32 * 1024
-_MARKS: Final = b"\x00\xef\xbb\xbf\xfe\xff"
-"""A token is ASCII: without these bytes it has no byte order mark and is no longer UTF-16."""
 _HEADER: Final = re.compile(r"[!-~]+")
 _VAULT_LATER: Final = frozenset({408, 412, 429, 472, 473, 474})
 """Besides 5xx: a replica is behind or on standby, or a quota is used up."""
@@ -163,7 +162,7 @@ class VaultService:
 
 def _file_token(path: Path) -> str:
     with path.open("rb") as file:
-        if not (text := file.read(_TOKEN_BYTES).translate(None, _MARKS).decode("latin-1").strip()):
+        if not (text := decode_token(file.read(_TOKEN_BYTES)).strip()):
             raise EOFError
     return text
 

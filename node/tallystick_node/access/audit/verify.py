@@ -6,7 +6,6 @@ the lines up to it.
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import filecmp
 from collections.abc import Collection, Sequence
@@ -16,6 +15,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct, field
 
+from tallystick._common.text_files import marked_encoding
 from tallystick_node.access.audit import limits
 from tallystick_node.access.audit.files import file_name, numbered_files
 from tallystick_node.access.audit.lines import FORMAT, Head, hash_of, head_of, header_of
@@ -112,7 +112,7 @@ class _Check:
 
     def read_file(self, number: int, path: Path, file: BufferedReader, *, is_last: bool) -> None:
         self._begin_file(number, path)
-        encoding, has_header, has_blank = _encoding(file.peek(4)), False, False
+        encoding, has_header, has_blank = marked_encoding(file.peek(4)), False, False
         with TextIOWrapper(file, encoding, errors="replace") as text:
             for place, read in enumerate(iter(lambda: text.readline(limits.LINE_BYTES), ""), 1):
                 self._place = (str(path), place)
@@ -221,13 +221,6 @@ class _Check:
     def _note(self, text: str) -> None:
         if len(self._report.notes) < limits.PROBLEMS_SHOWN:
             self._report.notes.append(text)
-
-
-def _encoding(start: bytes) -> str:
-    """Return the encoding, by the mark that Windows programs write."""
-    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    return "utf-8-sig" if start.startswith(codecs.BOM_UTF8) else "utf-8"
 
 
 def _is_partial(line: bytes) -> bool:

@@ -18,7 +18,7 @@ from urllib.parse import unquote, unquote_to_bytes, urlsplit
 from tallystick._common.encryption.key_services import ServiceDownError, ServiceRefusedError, import_extra
 from tallystick._common.encryption.keys import KEY_BYTES, NONCE_BYTES
 from tallystick._common.private_files import make_private_folder, open_private
-from tallystick_node.config.text_files import decode_text
+from tallystick._common.text_files import decode_text
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, read_options
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES

@@ -9,6 +9,7 @@ _WITH_MARK = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
+_MARKS = b"\x00\xef\xbb\xbf\xfe\xff"
 
 
 def decode_text(data: bytes) -> str:
@@ -31,3 +32,15 @@ def decode_text(data: bytes) -> str:
         return data[start:].decode(encoding)
     except UnicodeDecodeError as error:
         raise ValueError(f"it is not UTF-8 text (byte {start + error.start}); save it as UTF-8") from error
+
+
+def decode_token(data: bytes) -> str:
+    """Decode a file that should be ASCII, by dropping the bytes of byte order marks and the zeros of UTF-16."""
+    return data.translate(None, _MARKS).decode("latin-1")
+
+
+def marked_encoding(start: bytes) -> str:
+    """Return the encoding of a file with this start, by the mark that Windows programs write. It skips that mark."""
+    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    return "utf-8-sig" if start.startswith(codecs.BOM_UTF8) else "utf-8"
