@@ -22,7 +22,7 @@ from msgspec import Struct, field
 from tallystick.contexts.lib0 import Reader, read_state_vector, write_uint
 from tallystick.contexts.limits import UNDO_STEPS
 from tallystick.contexts.typed_document import Document, SharedType, convert_panics
-from tallystick.contexts.views.kinds import OWN_KEYS, RESERVED, RESTORED, Kind, counter_value, register_slots
+from tallystick.contexts.views.kinds import OWN_KEYS, RESERVED, RESTORED, Kind, counter_value, register_keys
 from tallystick.contexts.views.root import ABSENT, MapRoot, get_or_absent, kinds_in
 
 KEPT_PARTS: Final = 3 * UNDO_STEPS
@@ -270,12 +270,6 @@ def _register(writer: int, changed: Mapping[str, tuple[object, object]], now: Ke
     if len(left) < len(written) or (not written and now):
         return {}  # somebody who had seen the value set another one
     before = {key: old for key, (old, _) in changed.items() if old is not ABSENT}
-    latest = sorted(before, key=lambda key: _order(key, before[key]), reverse=True)
     own = (str(writer) if place == 1 else f"{writer}/{place}" for place in itertools.count(1))
     free = (key for key in own if key in left or key not in now)
-    return dict.fromkeys(left, ABSENT) | {next(free): before[key] for key in latest}
-
-
-def _order(key: str, value: object) -> tuple[int, int, int]:
-    (slot,) = register_slots({key: value})
-    return slot.unix_ms, slot.count, slot.writer
+    return dict.fromkeys(left, ABSENT) | {next(free): before[key] for key in register_keys(before)}

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
+from tallystick._model.json import pointer
 from tallystick.errors import Invalid
 from tallystick_node.core import limits
 from tallystick_node.core.json_values import JsonObject, JsonValue, canonical_json
 from tallystick_node.schemas.references import ResolvedSchema, resolve_references
-from tallystick_node.schemas.subschemas import DEFS, ROOT, definitions_of, escape_token, target, with_subschemas
+from tallystick_node.schemas.subschemas import DEFS, ROOT, definitions_of, target, with_subschemas
 
 if TYPE_CHECKING:
     from jsonschema_rs import Draft202012Validator, ValidationError
@@ -158,7 +159,7 @@ def compile_document(root: JsonObject) -> Draft202012Validator:
     try:
         return Draft202012Validator(root, validate_formats=False, offline=True, pattern_options=options)
     except ValidationError as error:
-        path = _pointer(error.instance_path)
+        path = pointer(*error.instance_path)
         problem = _UNFIT_PATTERN if getattr(error.kind, "format", "") == "regex" else _short(error.message)
         raise Invalid(f"document at {path or '/'}: {problem}", metadata={"field": "document", "path": path}) from error
 
@@ -174,15 +175,11 @@ def _first(explainer: Draft202012Validator, value: JsonValue) -> Problem:
 
 
 def _problem(error: ValidationError) -> Problem:
-    path = _pointer(error.instance_path)
+    path = pointer(*error.instance_path)
     rule, why = error.kind.name, error.message
     if rule == "not":
         rule, why = _explain_not(getattr(error.kind, "schema", None)) or (rule, why)
     return Problem(path, rule, _short(why))
-
-
-def _pointer(tokens: list[str | int]) -> str:
-    return "".join(f"/{escape_token(str(token))}" for token in tokens)
 
 
 def _short(message: str) -> str:

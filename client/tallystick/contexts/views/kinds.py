@@ -179,6 +179,16 @@ def register_slots(raw: Mapping[str, object]) -> list[Slot]:
     return sorted(slots, key=lambda slot: (slot.unix_ms, slot.count, slot.writer), reverse=True)
 
 
+def register_keys(raw: Mapping[str, object]) -> list[str]:
+    """Return the keys of a register in the order of `register_slots`."""
+
+    def order(key: str) -> tuple[int, int, int]:
+        (slot,) = register_slots({key: raw[key]})
+        return slot.unix_ms, slot.count, slot.writer
+
+    return sorted(raw, key=order, reverse=True)
+
+
 def register_values(raw: Mapping[str, object]) -> list[object]:
     """Return the distinct values of a register, latest first."""
     values: list[object] = []

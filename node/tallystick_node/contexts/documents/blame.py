@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from pycrdt import Array, Map, Text, XmlElement, XmlFragment, XmlText
 
 from tallystick._generated import worker_pb2
+from tallystick._model.json import pointer
 from tallystick.errors import Invalid, Reason
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.documents import limits as own
@@ -24,12 +25,12 @@ from tallystick_node.contexts.documents.content_edits import own_value
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt
 from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.document_cache import DocumentCache
-from tallystick_node.contexts.documents.overlaps import EditAuthors, LayoutCache, pointer
+from tallystick_node.contexts.documents.overlaps import EditAuthors, LayoutCache
 from tallystick_node.contexts.documents.to_json import RESERVED_ROOT, check_readable, list_values, plain, roots_of
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.updates.decode import Kind
 from tallystick_node.contexts.updates.layout import Item, Layout
-from tallystick_node.contexts.updates.lib0 import Id
+from tallystick_node.contexts.updates.lib0 import Id, utf16_length
 from tallystick_node.contexts.updates.positions import Parent
 
 _EMPTY: Final = {Map: b"{}", Array: b"[]", Text: b'""'}
@@ -101,7 +102,7 @@ class BlameQuery:
             check_readable(loaded.crdt)
             every = call_pycrdt(_Pieces, loaded.crdt, layout, asked.root)
         pieces, following = call_pycrdt(_read_pieces, loaded.crdt, every, _place_of(asked.after))
-        ends = [Id(piece.at.writer, piece.at.clock + max(0, _units(piece.characters) - 1)) for piece in pieces]
+        ends = [Id(piece.at.writer, piece.at.clock + max(0, utf16_length(piece.characters) - 1)) for piece in pieces]
         authors = EditAuthors(self._database, loaded.row, chain((piece.at for piece in pieces), ends))
         lines = list(islice(_lines(pieces, authors), own.BLAME_LINES + 1))
         if len(lines) > own.BLAME_LINES:
@@ -144,7 +145,7 @@ def _read_pieces(crdt: Crdt, pieces: _Pieces, after: _Place) -> tuple[list[_Piec
 def _remove_start(piece: _Piece, head: str) -> _Piece:
     """Return a piece without its first characters."""
     return piece._replace(
-        at=Id(piece.at.writer, piece.at.clock + _units(head)),
+        at=Id(piece.at.writer, piece.at.clock + utf16_length(head)),
         characters=piece.characters[len(head) :],
         start=piece.start + len(head),
         place=(piece.place[0], piece.place[1] + len(head)),
@@ -232,7 +233,7 @@ def _edit_id(edit: context_pb2.Edit) -> tuple[int, int]:
 
 def _cut(piece: _Piece, authors: EditAuthors) -> Iterator[_Piece]:
     """Split characters where another edit of the same writer starts."""
-    while (size := _units(piece.characters)) > 0:
+    while (size := utf16_length(piece.characters)) > 0:
         left = authors.of(piece.at).end_clock - piece.at.clock
         if left >= size or left < 1:
             break
@@ -240,10 +241,6 @@ def _cut(piece: _Piece, authors: EditAuthors) -> Iterator[_Piece]:
         yield piece._replace(characters=head)
         piece = _remove_start(piece, head)
     yield piece
-
-
-def _units(characters: str) -> int:
-    return len(characters) if characters.isascii() else len(characters.encode("utf-16-le")) // 2
 
 
 def _first_units(characters: str, count: int) -> str:
@@ -259,7 +256,7 @@ def _line(piece: _Piece, edit: context_pb2.Edit) -> context_pb2.BlameLine:
     if piece.characters:
         path = (*path, f"{piece.start}-{piece.start + len(piece.characters)}")
         value = _json(piece.characters)
-    return context_pb2.BlameLine(path=pointer(path), value=value, edit=edit)
+    return context_pb2.BlameLine(path=pointer(*path), value=value, edit=edit)
 
 
 def _json(value: object) -> bytes:

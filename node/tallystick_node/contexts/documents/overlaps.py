@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from tallystick._generated import worker_pb2
+from tallystick._model.json import pointer
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.database import DocumentDatabase, DocumentRow, OverlapRow
@@ -197,7 +198,7 @@ class Overlaps:
             path = layout.path(second if row.second_writer else first) if layout is not None else None
             yield context_pb2.Overlap(
                 number=row.number,
-                path=pointer(path) if path is not None else "",
+                path=pointer(*path) if path is not None else "",
                 first=authors.of(first) if row.first_writer else self._edit(loaded.row, row.first_number),
                 second=authors.of(second) if row.second_writer else self._edit(loaded.row, row.number),
                 first_value=self._value(loaded.row, row.first_number, first),
@@ -220,11 +221,6 @@ class Overlaps:
                 text = b"" if value is None else json.dumps(value[0], ensure_ascii=False).encode()
                 return text if len(text) <= own.OVERLAP_VALUE_BYTES else b""
         return b""
-
-
-def pointer(path: Sequence[str]) -> str:
-    """Return a path as a JSON Pointer."""
-    return "".join("/" + step.replace("~", "~0").replace("/", "~1") for step in path)
 
 
 def _page(database: Iterator[OverlapRow], limit: int) -> tuple[list[OverlapRow], bool]:

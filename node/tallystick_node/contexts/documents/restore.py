@@ -26,7 +26,7 @@ from tallystick.contexts.views.kinds import (
     Kind,
     counter_value,
     kinds_of,
-    register_slots,
+    register_keys,
     register_values,
     set_texts,
 )
@@ -183,14 +183,8 @@ def _restore_values(root: Map[Any], kind: Kind, wanted: dict[str, object], write
     elif register_values(wanted) != register_values(now):
         for key in sorted(now):
             del root[key]
-        latest = sorted(wanted, key=lambda key: _order(key, wanted[key]), reverse=True)
-        for place, key in enumerate(latest, start=1):
+        for place, key in enumerate(register_keys(wanted), start=1):
             root[str(writer) if place == 1 else f"{writer}/{place}"] = wanted[key]
-
-
-def _order(key: str, value: object) -> tuple[int, int, int]:
-    (slot,) = register_slots({key: value})
-    return slot.unix_ms, slot.count, slot.writer
 
 
 def _items(root: object) -> dict[str, object]:

@@ -24,9 +24,10 @@ from tallystick_node.core.payloads import PayloadRecord
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME
-from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
+from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.payloads import PAYLOAD_SELECT, payload_of
+from tallystick_node.storage.state.receipts import load_number, save_number
 from tallystick_node.storage.state.workflow_schema import checked_row, portable
 
 RUN_WRITES_TABLES: Final = (
@@ -36,7 +37,7 @@ RUN_WRITES_TABLES: Final = (
     "CREATE INDEX run_writes_by_agent ON run_writes (namespace, agent)",
 )
 
-_ROW: Final = (0, "erasures")
+_COUNT_KEY: Final = "erasures"
 _ERASED_KEYS: Final = -1
 
 _IS_OWN: Final = "(agent = ?2 OR (agent >= ?3 AND agent < ?4))"
@@ -76,8 +77,7 @@ class SqlErasureTables:
         self.keeps_writes = self._sql.row("SELECT 1 FROM run_writes LIMIT 1") is not None
 
     def add(self) -> None:
-        row = (*_ROW, MAX_INTEGER, b"", 0, self.count + 1)  # this number keeps it from being removed with old receipts
-        self._sql.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", (*row, key_sum(*row)))
+        save_number(self._sql, _COUNT_KEY, self.count + 1)
         self.count += 1
 
     def keep_writes(self) -> None:
@@ -199,9 +199,4 @@ def hashed_key(key: str) -> str:
 
 def stored_count(sql: SqliteConnection) -> int:
     """Return the number of erasures. Raises DatabaseDamagedError if its row is damaged."""
-    row = sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", _ROW)
-    if row is None:
-        return 0
-    *columns, stored = row
-    check_sum(sql.path, "the number of erasures", stored, *columns)
-    return int(columns[-1])
+    return load_number(sql, _COUNT_KEY, "the number of erasures")

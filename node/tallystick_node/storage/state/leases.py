@@ -17,16 +17,17 @@ from typing import Final, cast
 
 from tallystick_node.core.leases import LeaseChange, LeaseEvent, LeaseRecord
 from tallystick_node.core.types import Target
-from tallystick_node.storage.checksums import check_sum, key_sum, row_sum_for
+from tallystick_node.storage.checksums import check_sum, row_sum_for
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page
-from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection, Value
+from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.events import decode_event
+from tallystick_node.storage.state.receipts import load_number, save_number
 
 LEASES_KEPT: Final = 16_384
 """Names in the cache, including those without a lease. The least recently used ones are dropped first."""
 
-_FLOOR_ROW: Final = (0, "epoch_floor")
+_FLOOR_KEY: Final = "epoch_floor"
 _BEFORE_ANY: Final = Target("", "", "")
 
 LEASE_TABLES: Final = (
@@ -188,12 +189,7 @@ class LeaseQueries:
 
 def load_epoch_floor(sql: SqliteConnection) -> int:
     """Return the number above which new epochs are. Raises DatabaseDamagedError if its row is damaged."""
-    row = sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", _FLOOR_ROW)
-    if row is None:
-        return 0
-    *columns, stored = row
-    check_sum(sql.path, "the floor of epochs", stored, *columns)
-    return int(columns[-1])
+    return load_number(sql, _FLOOR_KEY, "the floor of epochs")
 
 
 def highest_epoch(sql: SqliteConnection) -> int:
@@ -203,8 +199,7 @@ def highest_epoch(sql: SqliteConnection) -> int:
 
 def save_epoch_floor(sql: SqliteConnection, floor: int) -> None:
     """Store the floor of epochs in a database that no node has open."""
-    row = (*_FLOOR_ROW, MAX_INTEGER, b"", 0, floor)  # this number keeps it from being removed with old receipts
-    sql.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", (*row, key_sum(*row)))
+    save_number(sql, _FLOOR_KEY, floor)
 
 
 # The JSON text of an acquisition starts with "[1,".

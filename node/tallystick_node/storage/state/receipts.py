@@ -2,7 +2,7 @@
 
 They are rows of `keys` with the log number 0, which needs no new format: no older node is left when the first one is
 written. `mutations` has the number of a receipt's events, negated if it left more work. The row with the empty key
-counts the receipts.
+counts the receipts. Other numbers that the format has no table for are kept in such rows too.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from tallystick_node.core.idempotency import Receipt
 from tallystick_node.storage.checksums import check_sum, key_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
-from tallystick_node.storage.sqlite import Row, SqliteConnection
+from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
 
 _NO_LOG: Final = 0
 _COUNTER: Final = ""
@@ -57,3 +57,19 @@ class SqlReceiptTables:
         if columns[:2] != [_NO_LOG, name]:
             raise DatabaseDamagedError(self._sql.path, "a lookup of a receipt returned another row")
         return tuple(columns[2:])
+
+
+def load_number(sql: SqliteConnection, key: str, what: str) -> int:
+    """Return the number under a key, or 0. Raises DatabaseDamagedError, which names `what`, if its row is damaged."""
+    row = sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", (_NO_LOG, key))
+    if row is None:
+        return 0
+    *columns, stored = row
+    check_sum(sql.path, what, stored, *columns)
+    return int(columns[-1])
+
+
+def save_number(sql: SqliteConnection, key: str, number: int) -> None:
+    """Store a number under a key."""
+    row = (_NO_LOG, key, MAX_INTEGER, b"", 0, number)  # MAX_INTEGER keeps it from being removed with old receipts
+    sql.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", (*row, key_sum(*row)))
