@@ -19,8 +19,8 @@ OUTLINED_VALUES: Final = 2000
 SCALARS: Final = (str, Number, Enum, UUID, date, PurePath)
 
 
-def outline(root: object, limit: int = OUTLINED_VALUES) -> list[str]:
-    """Describe an object's data from the top down, with at most `limit` values. Connections in it aren't entered."""
+def outline(root: object) -> list[str]:
+    """Describe an object's data from the top down, up to `OUTLINED_VALUES`. Connections in it aren't entered."""
     values, found = [root if is_handle(root) else getattr(root, "__dict__", root)], []
     for value in values:
         data = getattr(value, "__dict__", value) if is_record(value) else value
@@ -32,7 +32,7 @@ def outline(root: object, limit: int = OUTLINED_VALUES) -> list[str]:
             found.append(f"{len(data)} items")
             if not isinstance(data, set):  # Its order differs between processes.
                 parts = data.items() if isinstance(data, dict) else data
-                values.extend(islice(parts, limit - len(values)))
+                values.extend(islice(parts, OUTLINED_VALUES - len(values)))
         else:
             found.append(str(data) if isinstance(data, SCALARS) else type(data).__name__)
     return found

@@ -46,11 +46,6 @@ def is_generated(question_id: str, run: str) -> bool:
     return run.startswith(f"run::{question_id[:_PART_CHARS]}") and len(question_id) >= 2 * _PART_CHARS
 
 
-def is_id_of_call(question_id: str, call_digest: str) -> bool:
-    """Return whether a question has that id for the call whose name has this digest."""
-    return question_id[_PART_CHARS:] == call_digest[:_PART_CHARS]
-
-
 def asked_key(question_id: str, retries: int, call_key: str = "") -> str:
     """Return the key of the note which says that a workflow has stored a question since its last retry.
 

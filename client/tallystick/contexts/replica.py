@@ -83,7 +83,6 @@ class Replica:
         self._is_broken = False
         self._writer: int | None = None
         self._watcher: ChangeCollector | None = None
-        self.generation = 0
         self.has_finished = False  # whether transactions have ended whose edits wait for another one that is open
         self.ended = asyncio.Event()  # set while no local transaction is open
         self._take(Document(NO_WRITER))
@@ -144,7 +143,6 @@ class Replica:
         self.close()
         self._writer, self._is_broken = writer, False
         self._take(doc)
-        self.generation += 1
         if not is_watched:
             return []
         self.watch()

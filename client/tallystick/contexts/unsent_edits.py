@@ -129,17 +129,13 @@ class UnsentEdits:
         self._unsent = deque(self._rows)
         self._next = 1
 
-    def next_group(self, now_s: float, through_id: int | None = None) -> EditGroup | None:
-        """Return the next edits to send, up to this id; None if there are none or too many are unacknowledged."""
+    def next_group(self, now_s: float) -> EditGroup | None:
+        """Return the next edits to send; None if there are none or too many are unacknowledged."""
         if not self._unsent or len(self._sent) >= UNANSWERED:
-            return None
-        if through_id is not None and self._unsent[0].id > through_id:
             return None
         rows = [self._unsent.popleft()]
         size_bytes = len(rows[0].update)
         while self._unsent and len(rows) < GROUP_UPDATES and _fits(rows[0], self._unsent[0]):
-            if through_id is not None and self._unsent[0].id > through_id:
-                break
             size_bytes += len(self._unsent[0].update)
             if size_bytes > GROUP_BYTES:
                 break

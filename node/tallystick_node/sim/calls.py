@@ -7,7 +7,6 @@ other failures raise AioRpcError.
 from __future__ import annotations
 
 import asyncio
-import enum
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final, Protocol, cast
 
@@ -19,13 +18,6 @@ from tallystick_node.sim.network import Frame
 Metadata = Sequence[tuple[str, str | bytes]]
 
 _EOF: Final[object] = getattr(grpc.aio, "EOF")  # noqa: B009 - its stubs do not know it
-
-
-class Kind(enum.Enum):
-    """Whether a method has one message or a stream, in one direction."""
-
-    UNARY = enum.auto()
-    STREAM = enum.auto()
 
 
 class Wire(Protocol):
@@ -57,15 +49,14 @@ class Method[RequestT, ResponseT]:
         name: str,
         serialize: Callable[[RequestT], bytes] | None,
         deserialize: Callable[[bytes], ResponseT] | None,
-        requests: Kind,
-        responses: Kind,
+        *,
+        takes_one: bool,
     ) -> None:
         self._channel = channel
         self.name = name
         self.serialize = serialize or cast("Callable[[RequestT], bytes]", lambda data: data)
         self.deserialize = deserialize or cast("Callable[[bytes], ResponseT]", lambda data: data)
-        self.takes_one = requests is Kind.UNARY
-        self.gives_one = responses is Kind.UNARY
+        self.takes_one = takes_one
 
     def __call__(
         self,

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 import grpc
 
-from tallystick_node.sim.calls import Call, Kind, Method
+from tallystick_node.sim.calls import Call, Method
 from tallystick_node.sim.frames import GOAWAY
 from tallystick_node.sim.network import CLIENT, SERVER, Connection, Frame, Network
 
@@ -84,7 +84,7 @@ class SimChannel:
         response_deserializer: Callable[[bytes], Any] | None = None,
         **_registered: object,
     ) -> Method[Any, Any]:
-        return Method(self, method, request_serializer, response_deserializer, Kind.UNARY, Kind.UNARY)
+        return Method(self, method, request_serializer, response_deserializer, takes_one=True)
 
     def unary_stream(
         self,
@@ -93,7 +93,7 @@ class SimChannel:
         response_deserializer: Callable[[bytes], Any] | None = None,
         **_registered: object,
     ) -> Method[Any, Any]:
-        return Method(self, method, request_serializer, response_deserializer, Kind.UNARY, Kind.STREAM)
+        return Method(self, method, request_serializer, response_deserializer, takes_one=True)
 
     def stream_stream(
         self,
@@ -102,7 +102,7 @@ class SimChannel:
         response_deserializer: Callable[[bytes], Any] | None = None,
         **_registered: object,
     ) -> Method[Any, Any]:
-        return Method(self, method, request_serializer, response_deserializer, Kind.STREAM, Kind.STREAM)
+        return Method(self, method, request_serializer, response_deserializer, takes_one=False)
 
     stream_unary = stream_stream  # unused, but the stubs access it
 

@@ -268,10 +268,6 @@ class SqliteConnection:
         finally:
             self._connection.set_progress_handler(None, 0)
 
-    def add_function(self, name: str, function: Callable[..., int]) -> None:
-        """Register a pure function for use in statements."""
-        self._connection.create_function(name, -1, function, deterministic=True)
-
     def close(self) -> None:
         """Close the connection. Closing the last one of a database also moves its WAL into the database."""
         try:

@@ -97,8 +97,7 @@ class _Runs:
 class ElementPositions:
     """Positions of the elements of one document."""
 
-    def __init__(self, depth_limit: int = UPDATE_DEPTH) -> None:
-        self._depth_limit = depth_limit
+    def __init__(self) -> None:
         self._places: list[Position | None] = [None]
         self._numbers: dict[Position, int] = {}
         self._runs: dict[int, _Runs] = {}
@@ -180,8 +179,8 @@ class ElementPositions:
 
     def _add_type(self, struct: Struct, place: Position) -> None:
         depth = 1 if isinstance(place.parent, str) else self._types[place.parent][1] + 1
-        if depth > self._depth_limit:
-            raise too_deep(self._depth_limit)
+        if depth > UPDATE_DEPTH:
+            raise too_deep(UPDATE_DEPTH)
         self._types[Id(struct.writer, struct.clock)] = _SHAPES[struct.type_ref], depth
 
     def _find(self, struct: Struct, known: int) -> int:
