@@ -14,7 +14,7 @@ from tallystick._model.json import dumps
 from tallystick.errors import TallystickError, Unavailable
 from tallystick.http import limits, problems
 from tallystick.http.answers import HEADERS
-from tallystick.http.read_queue import ReadQueue
+from tallystick.http.sharing import ReadQueue
 
 MEDIA_TYPE: Final = "text/event-stream"
 END: Final = "end"

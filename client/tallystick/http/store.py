@@ -14,7 +14,7 @@ from tallystick._shared.calls import calls_of
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
-from tallystick.http.read_queue import ReadQueue
+from tallystick.http.sharing import ReadQueue
 from tallystick.http.watches import Watches
 from tallystick.runs.questions import Question, Questions
 from tallystick.runs.serialization.large_results import payload_reference

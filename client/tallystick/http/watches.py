@@ -22,8 +22,7 @@ from tallystick.errors import Compacted, TallystickError
 from tallystick.http import limits
 from tallystick.http.answers import encoded
 from tallystick.http.event_stream import Put, frame
-from tallystick.http.read_queue import ReadQueue
-from tallystick.http.time_slices import TimeSlicer
+from tallystick.http.sharing import ReadQueue, TimeSlicer
 from tallystick.v1 import state_pb2
 
 

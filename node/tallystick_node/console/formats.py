@@ -1,4 +1,7 @@
-"""Stored text, values, times and errors as text for people. `widgets.Text` shows those that may be long."""
+"""Stored text, values, times and errors as text for people, and the times that they type.
+
+`widgets.Text` shows the texts that may be long.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
 from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, StopReason, TallystickError
@@ -26,6 +29,11 @@ STOP_REASONS: Final = {
     StopReason.LEASE_EXPIRED: "its lease expired",
     StopReason.RUN_UNFINISHED: "its run did not finish",
 }
+
+_UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+_PART: Final = re.compile(r"([0-9]{1,6}) ?([smhdw])(?:(?<=m)in)? ?")
+_AGE: Final = re.compile(f"(?:{_PART.pattern}){{1,5}}(?:ago)?")
+_SHORT_HOUR: Final = re.compile(r"(?:^|(?<=[ T]))(?=[0-9]:[0-9]{2})")
 
 
 def visible(text: str, max_chars: int = limits.TEXT_CHARS) -> str:
@@ -163,3 +171,21 @@ def explain(error: TallystickError) -> str:
     elif error.reason is Reason.BEHIND:
         advice = "" if "upgraded" in message else "It works again when the node has caught up."
     return f"{message[:1].upper()}{message[1:]}. {advice}".rstrip()
+
+
+def parse_age(text: str) -> timedelta | None:
+    """Return the duration of a text such as `1h30m` or `5 min ago`, else None."""
+    if not _AGE.fullmatch(text):
+        return None
+    return timedelta(seconds=sum(int(number) * _UNIT_SECONDS[unit] for number, unit in _PART.findall(text)))
+
+
+def parse_moment(text: str) -> datetime | None:
+    """Return the time of an ISO 8601 text, of `clock`, or of today's `9:05`. The default zone is local."""
+    text = _SHORT_HOUR.sub("0", re.sub(r" (?!UTC$)[A-Z]{3,5}$", "", text).replace(" UTC", "Z"))
+    try:
+        if re.match(r"[0-9]{2}:", text):
+            return datetime.combine(datetime.now().astimezone().date(), time.fromisoformat(text)).astimezone()
+        return datetime.fromisoformat(text).astimezone()
+    except ValueError, OverflowError, OSError:
+        return None

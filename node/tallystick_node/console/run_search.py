@@ -15,8 +15,8 @@ from tallystick import Client, Invalid, RunInfo, RunStatus
 from tallystick._model.tags import parse_tags
 from tallystick.v1 import workflow_pb2
 from tallystick_node.console import limits
+from tallystick_node.console.formats import parse_age, parse_moment
 from tallystick_node.console.rights import narrowed
-from tallystick_node.console.times import parse_age, parse_moment
 from tallystick_node.console.workflows import Listing, error_text, info_of, prefix_and_agent, store_of
 
 _WORD: Final = re.compile(

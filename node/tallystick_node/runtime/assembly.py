@@ -391,8 +391,7 @@ class NodeParts:
     def _web_server(self) -> WebServer:
         # Imported here, so that a node without an HTTP port starts without the modules that only the port needs.
         from tallystick_node.contexts.yjs.room import HubRooms
-        from tallystick_node.monitoring.metrics import Metrics, NodeSources
-        from tallystick_node.monitoring.run_metrics import workflow_metrics
+        from tallystick_node.monitoring.metrics import Metrics, NodeSources, workflow_metrics
         from tallystick_node.runtime.yjs_and_metrics_port import WebServer
 
         contexts = self.contexts.get()

@@ -9,7 +9,8 @@ Each node does this by itself when the state has more erasures than its files: t
 (`storage/state/erasures.py`), and `erased` has that of the rest. So a node finishes after any restart, and does it
 again if it gets a copy from a peer that had not finished.
 
-After a delayed write of an erased agent (`late_writes.py`), the node cleans its journal again.
+A delayed write of an erased agent changes nothing, but its entry brings data into the journal, so the node cleans that
+again. A wrong suspicion costs only the older segments, so a write counts as late when the node can't know.
 """
 
 from __future__ import annotations
@@ -22,19 +23,24 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from tallystick_node.consensus.entries import decode_entry
 from tallystick_node.consensus.limits import APPLY_BATCH_ENTRIES
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
+from tallystick_node.core.access import Checked
+from tallystick_node.core.limits import ERASED_KEYS_MS
 from tallystick_node.core.state_machine import Command, Event
+from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.feed.feed import Feed
 from tallystick_node.services.applier import Outcomes, apply_journal
-from tallystick_node.services.late_writes import is_late_write, may_have_late_writes
-from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
+from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles, write_whole
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.export import ExportStoppedError
 from tallystick_node.storage.state.install import EXPORT_PREFIX, INCOMING_PREFIX, NEXT_NAME, finish_install
+from tallystick_node.storage.state.past_states import changed_logs
+from tallystick_node.storage.state.queries import StateQueries
 
 log = logging.getLogger(__name__)
 
@@ -263,3 +269,34 @@ class ErasedFiles:
 
 def _finish_install(folder: Path, journal: Journal) -> None:
     finish_install(folder, journal)
+
+
+def is_late_write(reads: StateQueries, command: Command) -> bool:
+    """Return whether a command that changed nothing names a recently erased agent, or a run that is gone."""
+    write = command.command if isinstance(command, Checked) else command
+    named = {getattr(write, "target", None), getattr(write, "source", None), *changed_logs(write)}
+    token, since_unix_ms = getattr(write, "for_run", ""), write.time_unix_ms - ERASED_KEYS_MS
+    try:
+        if token and reads.workflows.run_with_token(token) is None:
+            return True
+        return any(reads.erasures.is_erased_since(target, since_unix_ms) for target in named if target)
+    except DiskFailedError:  # The entry has been applied, so this must not look like a failure to apply it.
+        return True
+
+
+def may_have_late_writes(database: Database, journal: Journal) -> bool:
+    """Return whether the applied entries of the journal reach back to a time at which late writes were expected."""
+    erasures = database.reads.erasures
+    try:
+        oldest = _oldest_command(journal, database.applied_index) if erasures.count else None
+        return oldest is not None and erasures.is_any_erased_since(oldest.time_unix_ms - ERASED_KEYS_MS)
+    except DiskFailedError, OSError:
+        return True
+
+
+def _oldest_command(journal: Journal, last_index: int) -> Command | None:
+    for index in range(journal.first_index, last_index + 1):
+        for _, data in decode_entry(journal.entry(index).data).proposals:
+            if data and (commands := decode_commands(data)):
+                return commands[0]
+    return None

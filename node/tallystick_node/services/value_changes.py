@@ -9,8 +9,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, Protocol, cast
 
+from tallystick._model.digests import value_digest
 from tallystick._model.selection import MISSING, value_at
-from tallystick._model.value_digest import value_digest
 from tallystick.errors import NotFound, Refused, TallystickError
 from tallystick_node.core import limits
 from tallystick_node.core.contexts import ContextEvent

@@ -8,7 +8,7 @@ import pytest
 import tallystick
 from tallystick import ops
 from tallystick.http import limits
-from tallystick.http.read_queue import ReadQueue
+from tallystick.http.sharing import ReadQueue
 from tallystick.http.watches import Watches
 from tests.cluster.harness.cluster import Cluster
 from tests.support.http_api import events, http_client, refusal, served

@@ -8,7 +8,7 @@ import pytest
 
 import tallystick
 from tallystick.v1 import workflow_pb2
-from tallystick_node.monitoring.run_metrics import workflow_metrics
+from tallystick_node.monitoring.metrics import workflow_metrics
 from tallystick_node.storage import limits
 from tests.simulated.workflows.harness import has_status, simulated
 from tests.simulated.workflows.held_runs import deploy, paying, waiting

@@ -8,7 +8,7 @@ import pytest
 
 from tallystick.http import limits
 from tallystick.http.event_stream import EventStream, frame
-from tallystick.http.read_queue import ReadQueue
+from tallystick.http.sharing import ReadQueue
 from tallystick.http.store import Store
 from tests.simulated.workflows.harness import simulated
 

@@ -8,7 +8,6 @@ from tallystick_node.cli.agent import (
     branches,
     causality,
     checkpoints,
-    copy,
     edit,
     erase,
     export,
@@ -34,10 +33,10 @@ def agent() -> None:
 
 
 for _commands in (
-    (branches.fork, branches.fork_team, branches.list_branches, branches.delete_branch),
+    (branches.fork, branches.fork_team, branches.list_branches, branches.delete_branch, branches.copy),
     (causality.compare, causality.changed),
     (checkpoints.list_checkpoints, checkpoints.pin, checkpoints.unpin),
-    (copy.copy, edit.edit_state, erase.erase, export.export_log, listing.list_agents, log.log, send.send),
+    (edit.edit_state, erase.erase, export.export_log, listing.list_agents, log.log, send.send),
     (history.show_diff, history.undo, history.redo, history.revert, history.merge),
     (removal.delete, removal.delete_team, removal.delete_checkpoint, removal.compact),
     (show.show, show.show_conversation, states.show_states),

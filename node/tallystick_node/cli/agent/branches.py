@@ -1,4 +1,4 @@
-"""`tallystick agent fork | fork-team | branches | delete-branch`."""
+"""`tallystick agent fork | fork-team | branches | delete-branch | copy`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tallystick import BranchInfo, Consistency
 from tallystick._common.printable import printable
 from tallystick._model import json_records
 from tallystick_node.cli.confirm import YES, confirm
-from tallystick_node.cli.connection import AGENT, MAIN, Connection, connection_options
+from tallystick_node.cli.connection import AGENT, MAIN, Connection, branch_option, connection_options
 from tallystick_node.cli.output import cell, console, size, table, time_cell, write_json
 from tallystick_node.cli.units import parse_time
 
@@ -174,3 +174,27 @@ def draw_tree[ItemT](
         children = below.get(name(item), [])
         marks = ["├─ "] * (len(children) - 1) + ["└─ "]
         waiting += [(inner, mark, child) for mark, child in reversed([*zip(marks, children, strict=False)])]
+
+
+@click.command()
+@AGENT
+@click.argument("new_name", metavar="NEW_AGENT")
+@branch_option
+@connection_options
+def copy(connection: Connection, name: str, new_name: str, branch: str) -> None:
+    """Copy an agent with its history.
+
+    The new agent gets the state, mutations and checkpoints of one branch. Later changes to either agent don't affect
+    the other.
+    """
+    asyncio.run(copy_agent(connection, name, branch, new_name))
+
+
+async def copy_agent(connection: Connection, name: str, branch: str, new_name: str) -> None:
+    """Copy a branch to a new agent, and print the result."""
+    async with connection.open() as client:
+        await client.agent(name, branch=branch).copy_to(new_name)
+    if connection.as_json:
+        write_json({"agent": name, "branch": branch, "copy": new_name})
+    else:
+        click.echo(printable(f"copied {name} to {new_name}"))

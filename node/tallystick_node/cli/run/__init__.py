@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from tallystick_node.cli.errors import Group
-from tallystick_node.cli.run import calls, check, control, evaluation, hung_steps, listing, output
+from tallystick_node.cli.run import calls, check, control, evaluation, listing, output
 
 
 @click.group(cls=Group)
@@ -18,6 +18,6 @@ def run() -> None:
 
 for _command in (
     *(listing.list_runs, listing.show, calls.calls, output.output, check.check, evaluation.evaluate),
-    *(control.start, control.cancel, control.retry, control.resolve, control.resume, hung_steps.end_step),
+    *(control.start, control.cancel, control.retry, control.resolve, control.resume, control.end_step),
 ):
     run.add_command(_command)

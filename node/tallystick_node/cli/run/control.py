@@ -1,4 +1,4 @@
-"""`tallystick run start | cancel | retry | resolve | resume`: the commands that change runs."""
+"""`tallystick run start | cancel | retry | resolve | resume | end-step`: the commands that change runs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import click
 from tallystick import JSON, Client, Denied, RunInfo, RunStatus, Undecided
 from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
+from tallystick._model.step_names import readable_name
 from tallystick._model.tags import HIGHEST_PRIORITY
 from tallystick._shared.calls import calls_of
 from tallystick.workflows.arguments import Input
@@ -23,7 +24,7 @@ from tallystick_node.cli.connection import AGENT, Connection, complete_agent, co
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_argument
 from tallystick_node.cli.output import indented_json, write_json
-from tallystick_node.cli.run.listing import check_done, describe
+from tallystick_node.cli.run.listing import RUN_ID, check_done, describe
 from tallystick_node.cli.run.selection import Selection, change_all, read_tags, selection_options
 from tallystick_node.cli.units import parse_time, read_duration
 
@@ -366,3 +367,30 @@ async def _resume(connection: Connection) -> None:
         write_json({"were_held": were_held})
     else:
         click.echo("Runs and schedules start again." if were_held else "Runs and schedules were not held.")
+
+
+@click.command("end-step")
+@AGENT
+@RUN_ID
+@click.argument("index", metavar="[INDEX]", type=click.IntRange(0), required=False)
+@connection_options
+def end_step(connection: Connection, name: str, run_id: str, index: int | None) -> None:
+    """End a hung step, so that its run gets an error from it.
+
+    The step fails with StepEnded, and isn't tried again. Its effect may have happened, and a step on a thread can
+    still have it later. If the run is in several steps at once, pass the INDEX that `tallystick run calls` shows.
+
+    \b
+    Example:
+      tallystick run end-step greeter r1
+    """
+    asyncio.run(_end_step(connection, name, run_id, index))
+
+
+async def _end_step(connection: Connection, name: str, run_id: str, index: int | None) -> None:
+    async with connection.open() as client:
+        step = await client.agent(name).get_run(run_id).end_step(index)
+    if connection.as_json:
+        write_json({"agent": name, "id": run_id, "call": step})
+    else:
+        click.echo(one_line(f"the worker of run {run_id} of agent {name} ends the step {readable_name(step)}"))

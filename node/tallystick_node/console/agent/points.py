@@ -13,8 +13,7 @@ from msgspec import Struct
 
 from tallystick import Agent, Invalid, NotFound, Reason
 from tallystick_node.console.agent.log_reads import Head
-from tallystick_node.console.formats import line
-from tallystick_node.console.times import parse_age, parse_moment
+from tallystick_node.console.formats import line, parse_age, parse_moment
 
 _SEQ: Final = re.compile(r"[0-9]{1,18}|[0-9]{1,3}(,[0-9]{3}){1,5}")
 _NAME: Final = re.compile(r"[A-Za-z0-9._:/@-]{1,200}")
