@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from tallystick.runs.pitfalls import warn_once
 from tallystick_node.api.call_dispatch import CallDispatch
 from tests.simulated.workflows.harness import happened
 from tests.simulated.workflows.versions import world
@@ -12,6 +13,7 @@ from tests.simulated.workflows.versions import world
 @pytest.fixture(autouse=True)
 def _nothing_has_happened():
     happened.clear()
+    warn_once.cache_clear()
     world.is_deployed, world.keys = False, set()
 
 

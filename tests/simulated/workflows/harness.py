@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import re
 from contextlib import asynccontextmanager
 
+import pytest
+
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.testing import SimCluster, eventually
 
 happened: list[object] = []
@@ -102,6 +106,28 @@ async def has_happened(what, times=1):
         return happened.count(what) >= times
 
     await eventually(look, within_s=60, what=f"{what!r} has happened")
+
+
+def codes_of(warnings, about=""):
+    """Return the code of each warning or log message. One that has none, or doesn't mention `about`, stays a text."""
+    return [
+        WarningCode[found[1]] if about in each and (found := re.search(r" \[([A-Z_]+)\]$", each)) else each
+        for each in warnings
+    ]
+
+
+async def warning_codes(run, about=""):
+    return codes_of((await run.info()).warnings, about)
+
+
+def raises_reason(reason, kind=tallystick.Invalid, **metadata):
+    """Like `pytest.raises`, for an error with this reason that has at least this metadata."""
+
+    def check(error):
+        assert (error.reason, {name: error.metadata.get(name) for name in metadata}) == (reason, metadata), repr(error)
+        return True
+
+    return pytest.raises(kind, check=check)
 
 
 async def output_of(run, **options):

@@ -6,9 +6,10 @@ import pytest
 
 import tallystick
 from tallystick import Mutation, ops
-from tallystick.runs.pitfalls import warn_once
+from tallystick._warnings import WarningCode
 from tallystick.runs.questions import is_asked_by_tallystick
 from tests.simulated.workflows.harness import (
+    codes_of,
     happened,
     has_happened,
     has_status,
@@ -16,6 +17,7 @@ from tests.simulated.workflows.harness import (
     killed_afterwards,
     note,
     simulated,
+    warning_codes,
 )
 
 pytestmark = pytest.mark.slow
@@ -123,7 +125,7 @@ async def test_a_run_asks_before_it_uses_the_arguments_of_a_failed_one(cluster, 
         await client.answer(question.id, answer)
         await has_status(run, "done")
     assert happened == [500, 500 if answer else 50]
-    assert len((await run.info()).warnings) == answer
+    assert await warning_codes(run) == [WarningCode.ARGUMENTS_DIFFER] * answer
 
 
 @simulated()
@@ -194,12 +196,11 @@ async def pays_in_plain_run(agent, amount):
 
 @simulated()
 async def test_a_plain_run_says_so_too(cluster, client, caplog):
-    warn_once.cache_clear()
     with pytest.raises(ConnectionError):
         await client.agent("a").run(pays_in_plain_run, 400)
     await client.agent("a").run(pays_in_plain_run, 40)
     assert happened == [400, 400]
-    assert "arguments of an unfinished call" in caplog.text
+    assert WarningCode.ARGUMENTS_DIFFER in codes_of(caplog.messages)
 
 
 @tallystick.step(attempts=1)
@@ -303,8 +304,8 @@ async def test_a_retry_knows_of_each_kind_of_cleanup(cluster, client, caplog, cl
             assert (await is_held(run)).divergence.code == "retried_call"
             await run.resolve("repeat")
         await run.result(timeout_s=60)
-    assert "still counts them as done" in caplog.text
-    assert "hasn't called" not in str((await run.info()).warnings)
+    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages)
+    assert WarningCode.RESULT_REUSED not in await warning_codes(run)
 
 
 async def pays_order(agent, order):

@@ -11,9 +11,18 @@ import pytest
 
 import tallystick
 import tallystick.testing
+from tallystick._warnings import WarningCode
 from tallystick.integrations._adapter.options import LoopOptions
 from tallystick_node.core import limits
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_status,
+    note,
+    raises_reason,
+    simulated,
+    warning_codes,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -110,7 +119,7 @@ async def test_the_budget_of_an_ended_run_stops_planned_runs_and_retries(cluster
     assert (await run.status(), await planned.status(), happened.count("paid")) == ("done", "cancelled", 2)
     with pytest.raises(tallystick.Conflict, match="budget of 2 dollars ran out"):
         await failed.retry()
-    assert "without reporting" not in caplog.text
+    assert WarningCode.BUDGET_UNREPORTED not in codes_of(caplog.messages)
 
 
 @pytest.mark.long
@@ -142,7 +151,7 @@ def test_the_test_kit_stops_a_blocking_workflow_that_has_many_other_figures():
 
 def test_a_budget_needs_amounts_above_zero():
     for budget in (5, {"dollars": 0}, {"dollars": math.nan}, {"dollars": True}, {"dollars": "5"}, {1: 1}):
-        with pytest.raises(tallystick.Invalid, match="above 0"):
+        with raises_reason(tallystick.Reason.INVALID_REQUEST, field="budget"):
             spender.with_options(budget=budget)
 
 
@@ -166,7 +175,7 @@ async def ignoring_the_cancel(agent):
 
 @simulated()
 async def test_code_that_ignores_its_cancel_cannot_keep_spending(cluster, client):
-    with pytest.raises(tallystick.QuotaExceeded, match="since the budget"):
+    with raises_reason(tallystick.Reason.RUN_QUOTA, tallystick.QuotaExceeded, field="budget"):
         await client.agent("a").run(ignoring_the_cancel)
     assert happened == ["paid"] * 12 + ["cleanup"]
 
@@ -192,7 +201,7 @@ async def test_one_step_cannot_loop_over_paid_calls_but_may_report_other_figures
             for figure in ("rows", "dollars"):
                 await (step(figure) if step is looping_step else asyncio.to_thread(step, figure))
 
-    with pytest.raises(tallystick.QuotaExceeded, match="since the budget"):
+    with raises_reason(tallystick.Reason.RUN_QUOTA, tallystick.QuotaExceeded, field="budget"):
         await tallystick.testing.run(looping_cleanup)
     assert (happened.count("rows"), happened.count("dollars")) == (30, 10)
 
@@ -252,15 +261,15 @@ async def asks_uncounted_model(agent):
 async def test_a_priced_model_without_tokens_gets_a_warning(cluster, client, caplog):
     async with client.worker(asks_uncounted_model):
         await has_status(run := await client.agent("a").start(asks_uncounted_model), "done")
-    assert "'uncounted' has reported no tokens" in caplog.text
-    assert ["stream_usage=True" in each for each in (await run.info()).warnings] == [True]
+    assert WarningCode.USAGE_UNCOUNTED in codes_of(caplog.messages, about="'uncounted'")
+    assert await warning_codes(run, about="stream_usage=True") == [WarningCode.USAGE_UNCOUNTED]
 
 
 @simulated()
 async def test_a_start_with_the_id_of_a_replaced_run_gets_a_warning(cluster, client, caplog):
     for day in ("monday", "tuesday", "monday"):
         await client.agent("a").start(spender, id=day, at=60, if_busy="replace")
-    assert caplog.text.count("a start with its id does nothing") == 1
+    assert codes_of(caplog.messages).count(WarningCode.RUN_NOT_STARTED) == 1
 
 
 @tallystick.workflow
@@ -564,7 +573,7 @@ async def mixed_reports(agent, figures):
 )
 @simulated()
 async def test_a_step_whose_tokens_the_budget_misses_is_refused(cluster, client, budgeted, figures, is_refused):
-    with pytest.raises(tallystick.Invalid, match="UNCOUNTED_USAGE") if is_refused else nullcontext():
+    with raises_reason(tallystick.Reason.UNCOUNTED_USAGE, field="budget") if is_refused else nullcontext():
         await client.agent("a").run(mixed_reports.with_options(budget={budgeted: 100}), figures)
 
 

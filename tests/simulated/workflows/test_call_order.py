@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 import pytest
 
 import tallystick
-from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import codes_of, happened, has_status, note, simulated, warning_codes
 
 pytestmark = pytest.mark.slow
 
-SWAP = "could swap their results"
+SWAP = WarningCode.CALL_ORDER
 PROGRAM = {}
 
 
@@ -38,7 +38,7 @@ async def swap_warnings(client, body, status):
     PROGRAM["body"] = body
     async with client.worker(workflow):
         await has_status(run := await client.agent("a").start(workflow, id="run"), status)
-    return [SWAP in each for each in (await run.info()).warnings]
+    return [each is SWAP for each in await warning_codes(run)]
 
 
 async def after(delay_s, call):
@@ -198,7 +198,6 @@ async def test_the_replay_of_a_race_warns_unless_its_winner_is_stored(cluster, c
 async def continue_plain_run(client, body):
     """Execute a plain run that fails at its end, and then once more."""
     errors = [ConnectionError()]
-    warn_once.cache_clear()
 
     async def plain(agent):
         await body(agent)
@@ -215,14 +214,14 @@ async def continue_plain_run(client, body):
 @simulated()
 async def test_a_plain_run_warns_when_it_is_continued(cluster, client, caplog, shape):
     await continue_plain_run(client, lambda _agent: BY_CHANCE[shape](Account("ann").charge, Account("bob").charge))
-    assert SWAP in caplog.text
+    assert SWAP in codes_of(caplog.messages)
 
 
 @pytest.mark.parametrize("shape", [one_after_the_other, in_one_task, lambda _, ann, bob: asyncio.gather(ann(), bob())])
 @simulated()
 async def test_a_plain_run_with_a_fixed_order_does_not(cluster, client, caplog, shape):
     await continue_plain_run(client, lambda agent: shape(agent, Account("ann").charge, Account("bob").charge))
-    assert SWAP not in caplog.text
+    assert SWAP not in codes_of(caplog.messages)
 
 
 @simulated()

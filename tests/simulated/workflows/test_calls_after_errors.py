@@ -7,8 +7,9 @@ import pytest
 
 import tallystick
 from tallystick import ops
+from tallystick._warnings import WarningCode
 from tallystick.runs.retries.after_error import AfterError
-from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
+from tests.simulated.workflows.harness import codes_of, happened, has_status, is_held, simulated, warning_codes
 
 pytestmark = pytest.mark.slow
 
@@ -123,7 +124,7 @@ async def test_a_team_reads_its_plan_again_or_warns_if_a_step_has_used_it(cluste
         await has_status(run := await client.agent("a").start(collects_findings, has_report), "failed")
         info = await retried(run, "done", "rivals")
     assert info.result == (["prices"] if has_report else ["prices", "rivals"])
-    assert ["agent.read_context that had followed its error" in each for each in info.warnings] == [True] * has_report
+    assert codes_of(info.warnings, about="agent.read_context") == [WarningCode.RESULT_REUSED] * has_report
 
 
 @tallystick.workflow
@@ -170,7 +171,7 @@ async def test_a_retry_warns_about_the_read_of_a_worker_that_has_noted_nothing(c
     async with client.worker(reserves):
         await has_status(run := await client.agent("a").start(reserves), "failed")
         info = await retried(run, "waiting", "flight", "hotel", "car")
-    assert ["agent.read that had followed its error" in each for each in info.warnings] == [True]
+    assert codes_of(info.warnings, about="agent.read ") == [WarningCode.RESULT_REUSED]
 
 
 @tallystick.workflow
@@ -187,7 +188,7 @@ async def test_a_retry_says_that_its_cleanup_came_before_its_work(cluster, clien
         await has_status(run := await client.agent("a").start(cleans_up), "failed")
         assert (await retried(run, "failed")).warnings == ()
         info = await retried(run, "done", "hotel")
-    assert (happened.count("cleanup"), ["cleanup is still to be done" in each for each in info.warnings]) == (1, [True])
+    assert (happened.count("cleanup"), codes_of(info.warnings)) == (1, [WarningCode.RESULT_REUSED])
 
 
 @tallystick.workflow
@@ -204,7 +205,7 @@ async def test_a_retry_says_that_a_write_of_its_cleanup_came_before_its_effects(
         await has_status(run := await client.agent("a").start(clears_reservations), "failed")
         assert (await retried(run, "failed")).warnings == ()
         info = await retried(run, "done", "hotel")
-    assert ["cleanup is still to be done" in each for each in info.warnings] == [True]
+    assert codes_of(info.warnings) == [WarningCode.RESULT_REUSED]
 
 
 async def search():
@@ -309,7 +310,7 @@ async def test_a_retry_warns_if_once_per_keeps_the_summary_of_its_failure(cluste
         assert (await retried(run, "failed")).warnings == ()
         info = await retried(run, "done", "hotel")
     assert (happened.count("reserved"), "0 failed" in happened) == (2, False)
-    assert ["hasn't called tell-once with its new arguments" in each for each in info.warnings] == [True] * has_summary
+    assert codes_of(info.warnings, about="tell-once") == [WarningCode.RESULT_REUSED] * has_summary
 
 
 # Batches
@@ -572,7 +573,7 @@ async def test_a_retry_repeats_the_cause_or_says_that_it_has_done_nothing(cluste
     async with client.worker(reports_error):
         await has_status(run := await client.agent("a").start(reports_error, has_cause), "failed")
         await retried(run, "done" if has_cause else "failed", "card")
-    assert ("has made no call again" in caplog.text) != has_cause
+    assert (WarningCode.RETRY_INCOMPLETE in codes_of(caplog.messages)) != has_cause
 
 
 # Batches whose equal calls come first, or inside a step
@@ -682,7 +683,7 @@ async def test_a_retry_sleeps_again_and_warns_about_the_message_of_its_handler(c
     async with client.worker(waits_in_handler):
         await has_status(run := await client.agent("a").start(waits_in_handler), "failed")
         info = await retried(run, "done", "hotel")
-    assert (happened[-1], ["agent.receive that had followed" in each for each in info.warnings]) == (1.5, [True])
+    assert (happened[-1], codes_of(info.warnings, about="agent.receive")) == (1.5, [WarningCode.RESULT_REUSED])
 
 
 @tallystick.step(attempts=1)
@@ -786,7 +787,7 @@ async def test_a_last_attempt_has_that_warning_only_if_a_retry_would_repeat_it(c
     mend("wallet")
     async with client.worker(body):
         await has_status(run := await client.agent("a").start(body, status), status)
-    assert ["a fallback for it" in each for each in (await run.info()).warnings] == [True] * (status == "failed")
+    assert await warning_codes(run) == [WarningCode.FALLBACK_REPEATED] * (status == "failed")
 
 
 @tallystick.step(identified_by="table")
@@ -809,4 +810,4 @@ async def test_a_retry_warns_if_it_changes_the_state_before_a_stored_cleanup(clu
         await has_status(run := await client.agent("a").start(resets_count), "failed")
         await run.retry()
         await run.result(timeout_s=100)
-    assert ["agent.append that had followed its error" in each for each in (await run.info()).warnings] == [True]
+    assert await warning_codes(run, about="agent.append") == [WarningCode.RESULT_REUSED]

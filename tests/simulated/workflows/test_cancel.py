@@ -10,7 +10,6 @@ import pytest
 import tallystick
 from tallystick import RunCancelled
 from tallystick._model.digests import digest_of
-from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.code import Code
 from tallystick.workflows.execution import Execution
 from tests.simulated.workflows.harness import (
@@ -145,7 +144,6 @@ async def clean_up(agent, what):
 
 
 async def cancelled_after(client, seconds, workflow, *args):
-    warn_once.cache_clear()
     async with client.worker(workflow):
         run = await client.agent("a").start(workflow, *args)
         await asyncio.sleep(seconds)

@@ -15,7 +15,7 @@ import pytest
 
 import tallystick
 from examples.research import team
-from tests.simulated.workflows.harness import happened, has_status, is_held, simulated
+from tests.simulated.workflows.harness import happened, has_status, is_held, raises_reason, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -349,7 +349,7 @@ async def claims_on_board(agent, board):
 @simulated(contexts=True)
 async def test_a_claim_needs_a_valid_name_of_a_board(cluster, client):
     for board in ("", "b" * 129):
-        with pytest.raises(tallystick.Invalid, match="not a valid root name"):
+        with raises_reason(tallystick.Reason.INVALID_NAME):
             await client.agent("ann").run(claims_on_board, board)
 
 

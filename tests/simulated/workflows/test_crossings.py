@@ -13,7 +13,18 @@ from contextlib import suppress
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_happened, has_status, is_held, note, shown_output, simulated
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_happened,
+    has_status,
+    is_held,
+    note,
+    raises_reason,
+    shown_output,
+    simulated,
+)
 
 
 @tallystick.step(attempts=1)
@@ -51,7 +62,7 @@ async def test_a_retry_reaches_awaited_children_that_failed_after_their_parent(c
         happened.append("repaired")
         await run.retry()
         assert await run.result() == [0, 1, 2]
-    assert "cannot retry" not in caplog.text
+    assert WarningCode.CHILD_UNREACHED not in codes_of(caplog.messages)
 
 
 @pytest.mark.slow
@@ -283,11 +294,11 @@ async def test_agent_run_says_that_it_waits_for_a_lease(cluster, client, caplog)
     happened.append("repaired")
     for _ in range(2):
         await client.agent("a").run(provided, 0)
-    assert "waits until the lease" not in caplog.text
+    assert WarningCode.AGENT_BUSY not in codes_of(caplog.messages)
     async with client.agent("a").lease():
         running = asyncio.create_task(client.agent("a").run(provided, 1))
         await cluster.sleep(1)
-        assert "waits until the lease" in caplog.text
+        assert WarningCode.AGENT_BUSY in codes_of(caplog.messages)
     assert await running == 1
 
 
@@ -295,7 +306,7 @@ async def test_agent_run_says_that_it_waits_for_a_lease(cluster, client, caplog)
 async def test_agent_run_is_refused_under_the_lease_of_its_own_object(cluster, client):
     agent = client.agent("a")
     async with agent.lease():
-        with pytest.raises(tallystick.Invalid, match="this Agent object holds"):
+        with raises_reason(tallystick.Reason.INVALID_REQUEST, field="lease"):
             await agent.run(provided, 0)
     assert not [each async for each in client.runs()]
 
@@ -320,11 +331,11 @@ async def test_an_erased_run_that_edits_a_context_warns_once(cluster, client, ca
     async with client.worker(edits):
         run = await client.agent("a").start(edits)
         await has_happened("begun")
-        assert "edits a shared context" not in caplog.text
+        assert WarningCode.ERASURE_INCOMPLETE not in codes_of(caplog.messages)
         await run.cancel(force=True)
         await client.agent("a").erase()
         await has_happened("ended")
-    assert caplog.text.count("edits a shared context") == 1
+    assert codes_of(caplog.messages).count(WarningCode.ERASURE_INCOMPLETE) == 1
 
 
 async def erased_during(client, before, after):
@@ -371,7 +382,7 @@ async def test_an_outbox_refuses_an_erased_run_or_warns(cluster, client, tmp_pat
     async with client.agent("other").outbox(tmp_path / "outbox") as outbox:
         before = outbox.go_offline if is_offline else outbox.flush
         await erased_during(client, before, lambda: outbox.append(tallystick.ops.set("/town", "Leeds")))
-    assert "queues appends" in caplog.text if is_offline else "refused" in happened
+    assert WarningCode.ERASURE_INCOMPLETE in codes_of(caplog.messages) if is_offline else "refused" in happened
     assert await client.agent("other").get_state() == {}
 
 
@@ -383,7 +394,7 @@ async def test_an_erased_run_warns_of_edits_from_before_it_noticed(cluster, clie
             plan.map("m")["early"] = 1
 
     await erased_during(client, edit, lambda: asyncio.sleep(0))
-    assert caplog.text.count("edits a shared context") == 1
+    assert codes_of(caplog.messages).count(WarningCode.ERASURE_INCOMPLETE) == 1
 
 
 @simulated()

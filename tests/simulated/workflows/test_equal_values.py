@@ -13,15 +13,11 @@ from pydantic import BaseModel, Field, PositiveInt
 import tallystick
 from tallystick import Invalid, Reason
 from tallystick.runs.history import RunHistory
-from tests.simulated.workflows.harness import happened, has_status, is_held, simulated, waiting_run
+from tests.simulated.workflows.harness import happened, has_status, is_held, raises_reason, simulated, waiting_run
 
 pytestmark = pytest.mark.slow
 
 COMMON = {7: (Decimal("19.90"), {UUID(int=7)})}
-
-
-def refused(reason):
-    return pytest.raises(Invalid, check=lambda error: error.reason is reason)
 
 
 @dataclass
@@ -110,7 +106,7 @@ async def test_numbers_that_json_lacks_come_back(cluster, client, value, annotat
 @simulated()
 async def test_a_result_without_json_leaves_its_step_finished(cluster, client):
     for _ in range(2):
-        with refused(Reason.VALUE_LOST):
+        with raises_reason(Reason.VALUE_LOST):
             await client.agent("a").run(passing_on(object(), Any))
     assert (await client.agent("a").run(passing_on(object(), None)), happened) == (None, ["ann"])
 
@@ -133,7 +129,7 @@ def quoting(annotation):
 async def test_a_corrected_annotation_finds_the_refused_result(cluster, client):
     async with client.worker(first := quoting(Any)):
         run = await client.agent("a").start(first)
-        with refused(Reason.VALUE_LOST):
+        with raises_reason(Reason.VALUE_LOST):
             await run.result()
     async with client.worker(quoting(Quote)):
         await run.retry()
@@ -158,7 +154,7 @@ async def takes(agent, text: str = "", discounted: Discounted | None = None, amo
 @simulated()
 async def test_an_argument_must_fit_and_arrive_equal(cluster, client, named, arguments, reason):
     async with client.worker(takes):
-        with refused(reason):
+        with raises_reason(reason):
             await (await client.agent("a").start(named, **arguments)).result()
 
 
@@ -168,7 +164,7 @@ async def test_an_annotation_can_ask_for_the_json_of_an_argument(cluster, client
 
 
 def test_the_validation_of_arguments_cannot_be_turned_off():
-    with refused(Reason.INVALID_REQUEST):
+    with raises_reason(Reason.INVALID_REQUEST):
         tallystick.workflow(strict=False)
 
 

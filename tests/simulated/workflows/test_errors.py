@@ -6,7 +6,8 @@ from dataclasses import dataclass
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, simulated
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import happened, simulated, warning_codes
 
 
 @tallystick.step(attempts=1)
@@ -160,4 +161,4 @@ async def test_a_run_warns_if_a_replayed_error_lacks_a_marker(cluster, client):
     async with client.worker(gives_up):
         run = await client.agent("a").start(gives_up)
         await run.result()
-    assert ["'retry_in' has another object" in each for each in (await run.info()).warnings] == [True]
+    assert await warning_codes(run, about="'retry_in'") == [WarningCode.ERROR_DIFFERS]

@@ -10,7 +10,7 @@ import tallystick
 from tallystick.integrations._adapter.loop import open_loop
 from tallystick.integrations._adapter.options import ONE_ATTEMPT, LoopOptions
 from tallystick.testing import SimCluster
-from tests.simulated.workflows.harness import has_status
+from tests.simulated.workflows.harness import has_status, raises_reason
 
 KEYS = []
 
@@ -74,7 +74,7 @@ async def pay(invoice: int, *, effect_key: str) -> str:
 def test_loops_are_counted_and_need_a_key_where_a_count_could_swap_them():
     async def program(_agent):
         with open_loop("bot") as first, open_loop("bot", 7) as keyed:
-            with pytest.raises(tallystick.Invalid, match="twice at the same time"), open_loop("bot"):
+            with raises_reason(tallystick.Reason.INVALID_REQUEST, field="key"), open_loop("bot"):
                 pass
             assert (first.id, keyed.id) == (["bot", "", 1], ["bot", "7", 1])
         with open_loop("bot") as second:
@@ -102,5 +102,5 @@ def test_a_step_hides_the_parameters_that_a_run_fills():
     ],
 )
 def test_wrong_options_are_refused(options, field):
-    with pytest.raises(tallystick.Invalid, match=field):
+    with raises_reason(tallystick.Reason.INVALID_REQUEST, field=field):
         LoopOptions(*options)

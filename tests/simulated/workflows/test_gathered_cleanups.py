@@ -8,8 +8,17 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.workflows import failed_cleanups
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    simulated,
+    warning_codes,
+)
 from tests.simulated.workflows.test_races import answer_after
 
 
@@ -92,16 +101,14 @@ async def test_a_task_that_does_not_end_is_left_with_a_warning(cluster, client, 
     async with client.worker(trip):
         run = await client.agent("ann").start(trip, "plain", "endless", timeout=1)
         await has_status(run, "cancelled")
-        (warning,) = (await run.info()).warnings
-    assert "cleanup may be incomplete" in warning
+        assert await warning_codes(run) == [WarningCode.CLEANUP_FAILED]
 
 
 @simulated()
 async def test_an_error_that_gather_drops_leaves_a_warning(cluster, client):
     async with client.worker(trip):
         await has_status(run := await client.agent("ann").start(trip, "plain", "error", timeout=1), "cancelled")
-        (warning,) = (await run.info()).warnings
-    assert "has ended with LookupError" in warning
+        assert await warning_codes(run, about="LookupError") == [WarningCode.CLEANUP_FAILED]
 
 
 @simulated()

@@ -6,9 +6,10 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.runs.notes import FAILURE
 from tallystick.workflows.retry import Retry
-from tests.simulated.workflows.harness import happened, has_status, is_held, note, simulated
+from tests.simulated.workflows.harness import codes_of, happened, has_status, is_held, note, simulated, warning_codes
 from tests.simulated.workflows.held_runs import hold_of
 
 pytestmark = pytest.mark.slow
@@ -303,7 +304,7 @@ async def test_a_retry_warns_of_an_outcome_that_was_meant_for_other_work(cluster
         deployed["mended"] = True
         await run.retry()
         await has_status(run, "failed")
-    assert "still to be done" in str((await run.info()).warnings)
+    assert WarningCode.RESULT_REUSED in await warning_codes(run)
 
 
 @simulated()
@@ -345,7 +346,7 @@ async def skips_unknown_parcels(agent):
 @simulated()
 async def test_the_handler_of_another_item_is_no_skipped_cleanup(cluster, client, caplog):
     assert await retried(client, skips_unknown_parcels) == ["unknown 1"]
-    assert "still to be done" not in caplog.text
+    assert WarningCode.RESULT_REUSED not in codes_of(caplog.messages)
 
 
 @tallystick.workflow

@@ -6,15 +6,20 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 import tallystick
-from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, is_held, prompt, sent, simulated, waiting_run
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    is_held,
+    prompt,
+    raises_reason,
+    sent,
+    simulated,
+    waiting_run,
+    warning_codes,
+)
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 class Method(BaseModel):
@@ -115,7 +120,7 @@ async def test_a_repeated_call_gets_no_stored_argument_that_has_lost_content(clu
     payouts = [HIDING[how]("DE1", memo) for memo in ("old", "new")]
     await repeat_transfer(client, *payouts)
     assert happened == payouts
-    assert "is repeated with its effect_key, but with new arguments" in caplog.text
+    assert WarningCode.ARGUMENTS_DIFFER in codes_of(caplog.messages)
 
 
 @pytest.mark.parametrize("text", [t"pay {7}", [{"content": t"pay {7}"}]], ids=["plain", "nested"])
@@ -151,7 +156,7 @@ async def test_a_plain_run_refuses_hidden_content_that_cannot_identify_it(cluste
     async def looks_up(agent, payout):
         await balance(payout)
 
-    with pytest.raises(tallystick.Invalid, match=tallystick.Reason.AMBIGUOUS_CALL):
+    with raises_reason(tallystick.Reason.AMBIGUOUS_CALL):
         await client.agent("a").run(looks_up, HIDING[how]("DE1"))
 
 
@@ -171,4 +176,4 @@ async def test_a_run_gets_a_warning_if_repr_shows_a_part_of_an_error_that_was_no
     async with client.worker(reports):
         text = await (run := await client.agent("a").start(reports, uses_repr)).result(timeout_s=900)
     assert (text == "range(0, 3)") != uses_repr
-    assert ["from repr()" in each for each in (await run.info()).warnings] == [True] * uses_repr
+    assert await warning_codes(run) == [WarningCode.ERROR_DIFFERS] * uses_repr

@@ -5,15 +5,9 @@ from functools import partial
 import pytest
 
 import tallystick
-from tallystick.runs.pitfalls import warn_once
 from tests.simulated.workflows.harness import happened, is_held, prompt, sent, simulated, waiting_run
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 class Account:

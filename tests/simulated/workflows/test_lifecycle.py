@@ -10,9 +10,11 @@ import pytest
 
 import tallystick
 from tallystick._connection.calls import Calls
+from tallystick._warnings import WarningCode
 from tallystick.v1 import payload_pb2
 from tallystick_node.core import limits
 from tests.simulated.workflows.harness import (
+    codes_of,
     happened,
     has_happened,
     has_status,
@@ -226,7 +228,7 @@ async def test_a_start_in_another_namespace_warns(cluster, client, caplog):
     async with cluster.connect("billing") as billing:
         happened.append(billing)
         await client.agent("orders").run(starts_abroad)
-    assert "another namespace or store (billing)" in caplog.text
+    assert WarningCode.CHILD_UNREACHED in codes_of(caplog.messages, about="billing")
 
 
 @tallystick.workflow
@@ -263,7 +265,7 @@ async def test_the_cancel_of_a_failed_run_says_how_to_stop_its_children(cluster,
         await has_status(child := client.agent("child").get_run("r"), "waiting")
         await run.cancel(descendants=True)
         await has_status(child, "cancelled")
-    assert caplog.text.count("cancel it with descendants=True") == 1
+    assert codes_of(caplog.messages, about="descendants=True").count(WarningCode.CHILD_UNREACHED) == 1
 
 
 @tallystick.workflow
@@ -446,4 +448,4 @@ async def test_a_cancel_logs_the_step_with_once_per_that_it_interrupts(cluster, 
         await has_happened("paying")
         await run.cancel()
         await has_status(run, "cancelled")
-    assert "has interrupted slow_payment, so check" in caplog.text
+    assert WarningCode.CLEANUP_SKIPPED in codes_of(caplog.messages, about="slow_payment")

@@ -8,10 +8,11 @@ import pytest
 
 import tallystick
 from tallystick import Limit
+from tallystick._warnings import WarningCode
 from tallystick.integrations._adapter.loop import open_loop
 from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.workflows.hold import HOLD_S
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, simulated, warning_codes
 
 pytestmark = pytest.mark.slow
 
@@ -167,7 +168,7 @@ async def test_a_tool_that_leaves_its_wait_without_its_permit_is_warned_about(cl
     async with client.worker(waits_in_tools):
         run = await client.agent("a").start(waits_in_tools, wait, 1, 200)
         await run.result(timeout_s=300)
-        assert any("had no permit of limit 'one'" in each for each in (await run.info()).warnings) == warns
+        assert (WarningCode.LIMIT_EXCEEDED in await warning_codes(run, about="'one'")) == warns
 
 
 @tallystick.step

@@ -16,7 +16,7 @@ from tallystick.runs.limits import permits
 from tallystick.runs.retry import RetryPolicy
 from tallystick.testing import eventually
 from tallystick.workflows import places
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, raises_reason, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -107,7 +107,7 @@ async def with_background_task(agent, pause_s, awaits_it):
 async def test_a_background_task_is_refused_only_if_its_block_awaits_it(cluster, client, pause_s):
     async with asyncio.timeout(200):
         await client.agent("a").run(with_background_task, pause_s, awaits_it=False)
-        with pytest.raises(Conflict, match="wait forever"):
+        with raises_reason(Reason.RUN_CIRCLE, Conflict):
             await client.agent("b").run(with_background_task, pause_s, awaits_it=True)
     assert happened == ["block", "task", "task", "block"]
 
@@ -284,7 +284,7 @@ async def test_a_circle_through_the_queue_of_an_agent_is_refused(cluster, client
     async with client.worker(awaiting_a_busy_agent, locking_later, locking):
         await client.agent("holder").start(awaiting_a_busy_agent)
         ahead = await client.agent("busy").start(locking_later, "a", after_s)
-        with pytest.raises(Conflict, match="wait forever"):
+        with raises_reason(Reason.RUN_CIRCLE, Conflict):
             await ahead.result(timeout_s=60)
         await (await client.agent("busy").start(locking, "a")).result(timeout_s=100)
     assert happened == ["b", "a"]
@@ -300,7 +300,7 @@ async def test_a_member_of_an_enum_is_the_same_key_as_its_value(cluster, client)
 
 
 def test_a_period_without_a_rate_is_refused():
-    with pytest.raises(tallystick.Invalid, match="a rate to go with per_s"):
+    with raises_reason(tallystick.Reason.INVALID_REQUEST, field="rate"):
         Limit("minute", concurrency=300, per_s=60)
 
 
@@ -338,7 +338,7 @@ async def test_units_delay_the_next_call_only_in_their_own_namespace(cluster, cl
 @simulated()
 async def test_no_period_gets_more_units_than_the_rate(cluster, client, sizes, most_s):
     async def spend(agent):
-        with pytest.raises(tallystick.Invalid, match="Split a larger call"):
+        with raises_reason(tallystick.Reason.INVALID_REQUEST, field="units"):
             agent.limit(words, units=1001)
         for units in sizes:
             async with agent.limit(words, units=units):

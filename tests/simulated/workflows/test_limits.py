@@ -11,9 +11,9 @@ import pytest
 
 import tallystick
 from tallystick import Conflict, Invalid, Limit, QuotaExceeded, Reason
+from tallystick._warnings import WarningCode
 from tallystick.integrations._adapter.loop import open_loop
 from tallystick.integrations._adapter.options import LoopOptions
-from tallystick.runs.pitfalls import warn_once
 from tallystick.testing import eventually
 from tallystick.v1 import common_pb2, permit_pb2
 from tallystick.workflows import control
@@ -21,12 +21,14 @@ from tallystick_node.core import limits
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tests.simulated.harness.removal import verify_all
 from tests.simulated.workflows.harness import (
+    codes_of,
     happened,
     has_happened,
     has_status,
     is_held,
     killed_afterwards,
     note,
+    raises_reason,
     simulated,
 )
 
@@ -448,7 +450,7 @@ async def test_a_maximum_is_a_refusal(cluster, client, monkeypatch, maximum):
             await counted("other", "x")
 
     monkeypatch.setattr(limits, maximum, 1)
-    with pytest.raises(QuotaExceeded, match=r"'tokens' takes no further request, since there are 1 .* the maximum"):
+    with raises_reason(Reason.PERMIT_QUOTA, QuotaExceeded, limit="1"):
         await client.agent("a").run(plain)
 
 
@@ -612,7 +614,6 @@ async def test_many_tasks_can_enter_blocks_in_a_fixed_order(cluster, client):
 
 @simulated()
 async def test_a_late_grant_gets_a_warning(cluster, client, caplog):
-    warn_once.cache_clear()
     async with client.worker(requesting):
         run = await client.agent("a").start(requesting, replay_s=1)
         await has_status(run, "running")
@@ -620,7 +621,7 @@ async def test_a_late_grant_gets_a_warning(cluster, client, caplog):
         await cluster.sleep(6)
         cluster.heal()
         await run.result()
-    assert "more than a second to arrive" in caplog.text
+    assert WarningCode.PERMIT_DELAYED in codes_of(caplog.messages)
 
 
 @tallystick.step(limit=TOKENS)

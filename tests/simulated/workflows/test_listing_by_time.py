@@ -9,7 +9,7 @@ import pytest
 
 import tallystick
 from tallystick.workflows import store
-from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.harness import has_status, raises_reason, simulated
 
 
 @tallystick.workflow
@@ -40,5 +40,5 @@ async def test_a_run_counts_by_its_end_and_an_open_one_by_its_creation(cluster, 
     assert await listed(status="failed", since=end) == [("late", "")]
     assert await listed(status="failed", until=end) == [("early", "")]
     for wrong in (3600, -recent, end.replace(tzinfo=None)):
-        with pytest.raises(tallystick.Invalid, match="since must be"):
+        with raises_reason(tallystick.Reason.INVALID_REQUEST, field="since"):
             await listed(since=wrong)

@@ -7,15 +7,9 @@ import pytest
 from pydantic import BaseModel
 
 import tallystick
-from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, is_held, prompt, sent, simulated, waiting_run
+from tests.simulated.workflows.harness import happened, is_held, prompt, raises_reason, sent, simulated, waiting_run
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 @dataclass
@@ -107,7 +101,7 @@ async def test_the_other_class_does_not_get_the_key_of_an_unfinished_call(cluste
 async def test_a_later_run_is_refused_if_a_deploy_may_have_changed_the_class(cluster, client, pair, how):
     for _ in range(2):
         await client.agent("a").run(books_once, pair, [0], how)
-    with pytest.raises(tallystick.Invalid, match="AMBIGUOUS_CALL"):
+    with raises_reason(tallystick.Reason.AMBIGUOUS_CALL):
         await client.agent("a").run(books_once, pair, [1], how)
 
 
@@ -237,7 +231,7 @@ async def test_agent_run_finds_a_run_from_before_its_class_gained_a_field(cluste
 async def test_a_start_with_an_id_can_be_repeated_after_its_class_gained_a_field(cluster, client):
     agent = client.agent("a")
     assert [(await agent.start(pays, kind(1), id="may")).id for kind in (OLD, NEW)] == ["may", "may"]
-    with pytest.raises(tallystick.Invalid, match="with other arguments"):
+    with raises_reason(tallystick.Reason.KEY_REUSED):
         await agent.start(pays, NEW(1, "late"), id="may")
 
 
@@ -311,7 +305,7 @@ async def test_a_known_id_takes_an_equal_dict_with_another_order(cluster, client
     start = client.agent("a").start
     await start(payroll, {"ann": 1, "bob": 2}, id="june")
     await start(payroll, {"bob": 2, "ann": 1}, id="june")
-    with pytest.raises(tallystick.Invalid, match="other arguments"):
+    with raises_reason(tallystick.Reason.KEY_REUSED):
         await start(payroll, {"bob": 1, "ann": 2}, id="june")
     assert [each.id async for each in client.runs()] == ["june"]
 

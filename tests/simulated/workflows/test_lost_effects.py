@@ -6,8 +6,17 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.agents import writes
-from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_status,
+    killed_afterwards,
+    note,
+    simulated,
+    warning_codes,
+)
 from tests.wait import until
 
 pytestmark = pytest.mark.slow
@@ -63,7 +72,7 @@ async def test_a_run_warns_if_it_hides_the_error_of_a_fallback_that_may_have_pai
             raise
 
     warnings = await warnings_of(client, body, "failed")
-    assert ["but may have taken effect" in each for each in warnings] == [True] * (not gives_up)
+    assert codes_of(warnings) == [WarningCode.FALLBACK_REPEATED] * (not gives_up)
 
 
 @tallystick.step(attempts=1)
@@ -113,7 +122,7 @@ async def test_a_run_warns_if_the_cleanup_of_a_loser_fails(cluster, client, in_s
     PROGRAM["undo"] = undo
     work = tallystick.step(undoes_in_vain) if in_step else undoes_in_vain
     warnings = await warnings_of(client, lambda agent: agent.first(work=work(), late=agent.sleep(1)))
-    assert ["a cleanup may be incomplete" in each for each in warnings] == [True] * (undo is not by_wire)
+    assert codes_of(warnings) == [WarningCode.CLEANUP_FAILED] * (undo is not by_wire)
 
 
 @simulated()
@@ -124,7 +133,7 @@ async def test_a_cancelled_step_gets_no_further_attempt_if_its_cleanup_fails(clu
         await cluster.sleep(5)
         await run.cancel()
         await has_status(run, "failed")
-    assert ["a cleanup may be incomplete" in each for each in (await run.info()).warnings] == [True]
+    assert await warning_codes(run) == [WarningCode.CLEANUP_FAILED]
     assert happened == ["refund"]
 
 
@@ -168,7 +177,7 @@ async def test_a_run_warns_if_its_replay_returns_before_it_gets_the_cancel(clust
         await cluster.sleep(10)
         await run.cancel()
         await has_status(run, "done")
-    assert ["before it got that cancel" in each for each in (await run.info()).warnings] == [True]
+    assert await warning_codes(run) == [WarningCode.CLEANUP_SKIPPED]
 
 
 @pytest.mark.parametrize("shape", ["race", "gather"])
@@ -188,7 +197,7 @@ async def test_a_cancelled_run_warns_of_a_failed_cleanup_whose_error_is_dropped(
         await cluster.sleep(5)
         await run.cancel()
         await has_status(run, "cancelled")
-    assert ["cleanup may be incomplete" in each for each in (await run.info()).warnings] == [True]
+    assert await warning_codes(run) == [WarningCode.CLEANUP_FAILED]
 
 
 @simulated()

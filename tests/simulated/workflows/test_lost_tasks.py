@@ -9,7 +9,7 @@ import tallystick
 from tallystick.integrations._adapter.loop import open_loop
 from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.testing import eventually
-from tests.simulated.workflows.harness import is_held, simulated
+from tests.simulated.workflows.harness import is_held, raises_reason, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -107,7 +107,7 @@ async def retried(client, kind, then="b"):
 @simulated(contexts=True)
 async def test_a_call_that_could_be_that_of_the_lost_task_is_refused(cluster, client, kind, then):
     async with retried(client, kind, then) as run:
-        with pytest.raises(tallystick.Invalid, match="lost the task 'a'"):
+        with raises_reason(tallystick.Reason.INVALID_REQUEST, task="a"):
             await run.result(timeout_s=100)
 
 

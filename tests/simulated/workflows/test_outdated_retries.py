@@ -7,10 +7,11 @@ from functools import partial
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.integrations._adapter.loop import open_loop
 from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.runs.questions import is_asked_by_tallystick
-from tests.simulated.workflows.harness import happened, has_status, is_held, note, simulated
+from tests.simulated.workflows.harness import codes_of, happened, has_status, is_held, note, simulated, warning_codes
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +38,7 @@ async def failed_and_retried(client, workflow, *args, **changes):
 
 async def warnings_of(run):
     await run.result(timeout_s=600)
-    return " ".join((await run.info()).warnings)
+    return await warning_codes(run)
 
 
 async def transfer(order, amount, *, effect_key):
@@ -81,7 +82,7 @@ async def test_a_retry_asks_before_it_uses_the_earlier_arguments(cluster, client
 @simulated()
 async def test_a_retry_with_the_same_arguments_asks_nothing(cluster, client):
     async with client.worker(refund):
-        assert await warnings_of(await failed_and_retried(client, refund)) == ""
+        assert await warnings_of(await failed_and_retried(client, refund)) == []
     assert happened == [4000, "withdrawn"]
 
 
@@ -100,7 +101,7 @@ async def refund_with_read_key(agent):
 async def test_a_step_that_reads_its_key_warns_if_its_arguments_have_changed(cluster, client, amount):
     async with client.worker(refund_with_read_key):
         run = await failed_and_retried(client, refund_with_read_key, amount=amount)
-        assert ("but with other arguments" in await warnings_of(run)) == (amount != 4000)
+        assert (WarningCode.ARGUMENTS_DIFFER in await warnings_of(run)) == (amount != 4000)
 
 
 @tallystick.step(identified_by="order")
@@ -121,7 +122,7 @@ async def ships(agent):
 @simulated()
 async def test_a_retry_makes_its_own_call_of_a_step_without_a_key_that_its_handler_has_called(cluster, client):
     async with client.worker(ships):
-        assert await warnings_of(await failed_and_retried(client, ships)) == ""
+        assert await warnings_of(await failed_and_retried(client, ships)) == []
     assert happened == ["failed", "shipped"]
 
 
@@ -176,7 +177,7 @@ async def test_a_retry_is_held_in_a_mutex_that_it_has_given_up(cluster, client, 
         assert [each async for each in client.permits(MUTEX)] == []
         if goes_on:
             await run.resolve("repeat")
-            assert await warnings_of(run) == ""
+            assert await warnings_of(run) == []
         else:
             await run.cancel()
             await has_status(run, "cancelled")
@@ -187,7 +188,7 @@ async def test_a_retry_is_held_in_a_mutex_that_it_has_given_up(cluster, client, 
 @simulated()
 async def test_a_retry_continues_under_a_limit_that_has_protected_no_outcome(cluster, client, way):
     async with client.worker(payout):
-        assert await warnings_of(await failed_and_retried(client, payout, way)) == ""
+        assert await warnings_of(await failed_and_retried(client, payout, way)) == []
     assert happened == ["withdrawn"]
 
 
@@ -220,7 +221,7 @@ async def attempts(agent, keeps_permit):
 async def test_an_attempt_under_a_new_permit_warns_of_a_stored_outcome(cluster, client, keeps_permit):
     async with client.worker(attempts):
         run = await client.agent("a").start(attempts, keeps_permit)
-        assert ("has given up that mutex" in await warnings_of(run)) != keeps_permit
+        assert (WarningCode.WRITE_MISSED in await warnings_of(run)) != keeps_permit
 
 
 @tallystick.workflow
@@ -242,7 +243,7 @@ async def test_a_caller_hears_that_the_holder_of_its_mutex_has_no_worker(cluster
     await client.agent("a").send("go on")
     with suppress(TimeoutError):
         await asyncio.wait_for(client.agent("b").run(needs_mutex), 60)
-    assert "a run of workflow stays_in_mutex is waited for, but no worker" in caplog.text
+    assert WarningCode.NO_WORKER in codes_of(caplog.messages, about="stays_in_mutex")
 
 
 @tallystick.step(attempts=1)
@@ -286,14 +287,14 @@ async def test_a_retry_mentions_an_undo_without_a_key(cluster, client, caplog):
     booking = tallystick.workflow(book)
     async with client.worker(booking):
         await (await failed_and_retried(client, booking)).result(timeout_s=600)
-    assert "note after the error that ended it" in caplog.text
+    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about="note")
 
 
 @simulated()
 async def test_a_plain_run_mentions_an_undo_without_a_key(cluster, client, caplog):
     with suppress(ConnectionError):
         await client.agent("a").run(book)
-    assert "note after the error that ended it" in caplog.text
+    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about="note")
 
 
 @tallystick.workflow
@@ -321,5 +322,5 @@ async def serves_tickets(agent):
 @simulated()
 async def test_a_retried_turn_is_not_held_for_the_tools_of_later_turns(cluster, client):
     async with client.worker(serves_tickets):
-        assert await warnings_of(await failed_and_retried(client, serves_tickets)) == ""
+        assert await warnings_of(await failed_and_retried(client, serves_tickets)) == []
     assert happened == [1, 2, 0]

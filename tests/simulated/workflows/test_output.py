@@ -8,7 +8,7 @@ from contextlib import aclosing
 import pytest
 
 import tallystick
-from tallystick import Compacted, Invalid, QuotaExceeded
+from tallystick import Compacted, QuotaExceeded, Reason
 from tallystick.secrets import Env
 from tallystick.workflows import output
 from tallystick.workflows.store import WorkflowStore
@@ -20,6 +20,7 @@ from tests.simulated.workflows.harness import (
     killed_afterwards,
     output_of,
     prompt,
+    raises_reason,
     shown_output,
     simulated,
 )
@@ -64,7 +65,7 @@ async def test_a_reader_gets_each_event_once_and_continues_where_it_left(cluster
             after = str(event.seq)
     assert seen == await output_of(run) == WHOLE
     assert await client.agent("a").get_state() == {}
-    with pytest.raises(Invalid, match="seq of an event"):
+    with raises_reason(Reason.INVALID_REQUEST, field="after"):
         await output_of(run, after="x")
 
 
@@ -106,7 +107,7 @@ async def test_the_stream_ends_with_a_cancel_and_is_removed_later(cluster, clien
         await run.cancel()
         assert await output_of(run) == [*WHOLE[:3], ("end", "cancelled")]
     await asyncio.sleep(700)
-    with pytest.raises(Compacted, match="has been removed"):
+    with raises_reason(Reason.COMPACTED, Compacted):
         await output_of(run)
 
 
@@ -121,7 +122,7 @@ async def flood(agent, size, times):
 async def test_output_has_limits_that_the_code_sees(cluster, client, monkeypatch):
     assert (output.RUN_OUTPUT_BYTES, output.BATCHES) == (limits.RUN_OUTPUT_BYTES, limits.OUTPUT_BATCHES)
     agent = client.agent("a")
-    with pytest.raises(Invalid, match="the limit is"):
+    with raises_reason(Reason.TOO_LARGE):
         await agent.run(flood, 300_000, 1)
     await agent.run(flood, 200_000, 12)
     assert len(await output_of(agent.get_run((await anext(client.runs())).id))) == 13
@@ -151,7 +152,7 @@ async def test_in_a_plain_function_nothing_happens():
     async def report():
         await tallystick.emit("nobody reads this")
         tallystick.usage(tokens=1)
-        with pytest.raises(Invalid, match="finite number"):
+        with raises_reason(Reason.INVALID_REQUEST, field="tokens"):
             tallystick.usage(tokens="many")
 
     await report.plain()

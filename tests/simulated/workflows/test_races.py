@@ -9,18 +9,27 @@ from datetime import UTC, datetime
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.runs.log import AgentLog
-from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.serialization.arguments_and_results import to_json
 from tallystick.workflows.waits import Waits
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    raises_reason,
+    simulated,
+    warning_codes,
+)
 
 PROGRAM = {}
 
 
 @pytest.fixture(autouse=True)
 def _replays_give_no_warning(caplog):
-    warn_once.cache_clear()
     yield
     loggers = ("tallystick.runs.pitfalls", "tallystick.runs.changes.divergence", "asyncio")
     assert [each.message for each in caplog.get_records("call") if each.name in loggers] == []
@@ -378,7 +387,7 @@ async def test_a_race_needs_a_run_and_named_coroutines(cluster, client):
     for race in (agent.first(), agent.first(note(1)), agent.first(a=note(1), b=asyncio.Future())):
         with pytest.raises(tallystick.Invalid, match="coroutines by name"):
             await race
-    with pytest.raises(tallystick.Invalid, match="must be a string"):
+    with raises_reason(tallystick.Reason.INVALID_REQUEST, field="key"):
         await agent.first(7, a=note(1))
     assert happened == []
 
@@ -419,7 +428,7 @@ async def test_a_loser_gives_its_message_back_unless_it_has_begun_an_effect(clus
 
     await client.agent("a").send("hello")
     assert await replayed(client, program) == [None if has_effect else "hello", None]
-    assert ("after it had received a message" in caplog.text) == has_effect
+    assert (WarningCode.MESSAGE_CONSUMED in codes_of(caplog.messages)) == has_effect
     caplog.clear()
 
 
@@ -513,7 +522,7 @@ async def test_a_late_worker_begins_no_step_for_an_answer(cluster, client, then,
     async with client.worker(racing):
         assert await result_of(run) == [winner, None]
     assert charged() == [*charges, "last"]
-    assert ["act on an answer" in each for each in (await run.info()).warnings] == [True] * warnings
+    assert await warning_codes(run) == [WarningCode.ANSWER_UNUSED] * warnings
 
 
 @pytest.mark.slow

@@ -12,9 +12,18 @@ import pytest
 from pydantic import BaseModel, Field, create_model
 
 import tallystick
-from tallystick import Invalid, RunCancelled, testing
-from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tallystick import Reason, RunCancelled, testing
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_happened,
+    has_status,
+    note,
+    raises_reason,
+    simulated,
+    warning_codes,
+)
 
 
 @tallystick.step
@@ -176,7 +185,7 @@ def test_a_field_that_the_run_cannot_keep_is_refused():
         def model_post_init(self, _context):
             self.number = Order().number
 
-    with pytest.raises(tallystick.Invalid, match="VALUE_LOST"):
+    with raises_reason(tallystick.Reason.VALUE_LOST):
         testing.run(lambda agent: agent.ask("Which?", as_type=Renumbered), answers={"Which?": {}})
 
 
@@ -231,8 +240,7 @@ async def test_a_cancel_that_cannot_enter_an_interrupted_step_leaves_a_warning(c
         async with client.worker(travelling):
             with pytest.raises(RunCancelled):
                 await run.result()
-        (warning,) = (await run.info()).warnings
-        assert ("book, so cleanup" if is_nested else "slow, so cleanup") in warning
+        assert await warning_codes(run, about="book" if is_nested else "slow") == [WarningCode.CLEANUP_SKIPPED]
 
 
 def test_the_step_that_makes_a_state_unreadable_is_refused():
@@ -240,7 +248,7 @@ def test_the_step_that_makes_a_state_unreadable_is_refused():
     def take(state: Order):
         state.number -= 1
 
-    with pytest.raises(Invalid, match="VALUE_LOST"):
+    with raises_reason(Reason.VALUE_LOST):
         testing.run(lambda agent: take(), state={"number": 0})
 
 
@@ -295,7 +303,7 @@ async def test_a_run_says_that_it_waits_for_the_shielded_step_of_a_cancelled_one
     first.cancel()
     await agent.run(body)
     assert happened == ["begun", "ended"]
-    assert caplog.text.count("shielded of agent a waits until the same call has ended") == 1
+    assert codes_of(caplog.messages, about="shielded").count(WarningCode.AGENT_BUSY) == 1
 
 
 @tallystick.workflow
@@ -307,9 +315,8 @@ async def in_anyio_group(agent):
 @pytest.mark.slow
 @simulated()
 async def test_a_long_wait_in_an_anyio_task_group_says_how_to_free_the_worker(cluster, client, caplog):
-    warn_once.cache_clear()
     await client.agent("a").run(in_anyio_group)
-    assert caplog.text.count("use asyncio.TaskGroup") == 1
+    assert codes_of(caplog.messages, about="asyncio.TaskGroup").count(WarningCode.WORKER_KEPT) == 1
 
 
 deployed = {}

@@ -8,21 +8,18 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tallystick.runs.pitfalls import warn_once
+from tallystick._warnings import WarningCode
 from tests.simulated.workflows.harness import (
+    codes_of,
     happened,
     has_happened,
     has_status,
     killed_afterwards,
     note,
     output_of,
+    raises_reason,
     simulated,
 )
-
-
-@pytest.fixture(autouse=True)
-def _warnings_are_new():
-    warn_once.cache_clear()
 
 
 async def die_once():
@@ -124,7 +121,7 @@ async def test_run_returns_to_its_caller_while_a_question_that_was_only_looked_a
 async def test_cleanup_after_a_real_timeout_of_a_question_is_warned_about(cluster, client, caplog):
     with pytest.raises(TimeoutError):
         await client.agent("a").run(deploying, 5)
-    assert "note ran in a `finally`" in caplog.text
+    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about="note")
 
 
 @tallystick.workflow
@@ -219,7 +216,7 @@ async def look_up_balances(agent, customers, is_parallel, is_argument):
 async def test_only_parallel_closures_that_nothing_tells_apart_are_refused(cluster, client):
     for arguments in (("ab", False, False), ("ab", True, True), ("aa", True, False)):
         await client.agent("a").run(look_up_balances, *arguments)
-    with pytest.raises(tallystick.Invalid, match=tallystick.Reason.AMBIGUOUS_CALL):
+    with raises_reason(tallystick.Reason.AMBIGUOUS_CALL):
         await client.agent("a").run(look_up_balances, "ab", is_parallel=True, is_argument=False)
 
 
@@ -257,4 +254,4 @@ async def test_retry_warns_if_a_step_finished_while_the_final_error_was_handled(
         run = await client.agent("a").start(book_trip, cleanup)
         await has_status(run, "failed")
     await run.retry()
-    assert ("still counts them as done" in caplog.text) == (cleanup != "handled")
+    assert (WarningCode.STEPS_UNDONE in codes_of(caplog.messages)) == (cleanup != "handled")

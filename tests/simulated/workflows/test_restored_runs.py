@@ -5,10 +5,11 @@ import asyncio
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.testing import SimCluster
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.nodes.test_backups import saved
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, warning_codes
 
 pytestmark = pytest.mark.slow
 
@@ -80,7 +81,7 @@ def test_a_restored_run_is_warned_once_at_its_first_new_effect(caplog):
                 await agent.send(1)
                 await agent.send(2)
                 await agent.get_run("r").result(timeout_s=100)
-                warnings[name] = (await agent.get_run("r").info()).warnings
+                warnings[name] = await warning_codes(agent.get_run("r"))
             return warnings
 
     with SimCluster(nodes=1, seed=1) as cluster:
@@ -89,6 +90,6 @@ def test_a_restored_run_is_warned_once_at_its_first_new_effect(caplog):
         restore_all(cluster, backup, time_unix_ms=restored_unix_ms)
         warnings = cluster.run(resume)
 
-    assert {name: len(each) for name, each in warnings.items() if each} == dict.fromkeys([*EFFECTS, "queued"], 1)
-    assert all("was restored from a backup" in each[0] for each in warnings.values() if each)
+    warned = {name: each for name, each in warnings.items() if each}
+    assert warned == {name: [WarningCode.STORE_RESTORED] for name in (*EFFECTS, "queued")}
     assert caplog.text.count("was restored from a backup") == len(EFFECTS) + 1

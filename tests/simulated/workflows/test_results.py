@@ -7,14 +7,17 @@ import asyncio
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.testing import SimCluster
 from tests.simulated.workflows.harness import (
+    codes_of,
     happened,
     has_happened,
     has_status,
     is_held,
     killed_afterwards,
     note,
+    raises_reason,
     simulated,
 )
 from tests.support.beside_runs import beside_run
@@ -115,7 +118,7 @@ async def test_it_works_outside_a_workflow(cluster, client):
         with pytest.raises(ValueError, match="no good"):
             await agent.results(children)
         assert list(map(str, await agent.results(children, return_exceptions=True))) == ["0", "no good after 0"]
-    with pytest.raises(tallystick.Invalid, match="takes the runs"):
+    with raises_reason(tallystick.Reason.INVALID_REQUEST, field="children"):
         await agent.results(["child/0"])
 
 
@@ -194,7 +197,7 @@ def test_many_waits_log_an_outage_once(caplog):
 
     with SimCluster(1, seed=2) as cluster:
         cluster.run(scenario)
-    assert caplog.text.count("has had no answer") == 1
+    assert codes_of(caplog.messages).count(WarningCode.STORE_UNREACHABLE) == 1
 
 
 @simulated()

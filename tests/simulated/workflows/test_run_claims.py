@@ -7,9 +7,18 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick import Conflict, Invalid, NotFound, StaleOwner
+from tallystick import Conflict, Invalid, NotFound, Reason, StaleOwner
+from tallystick._warnings import WarningCode
 from tallystick.workflows.claim_table import ClaimTable, claims_agent
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    raises_reason,
+    simulated,
+    warning_codes,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +111,7 @@ async def test_a_run_warns_if_it_takes_over_the_task_of_one_that_was_cut_off(clu
         await (first.cancel() if end == "cancel" else client.agent("ann").send(end))
         await asyncio.sleep(1)
         await has_status(run := await client.agent("bob").start(until_the_end), "waiting")
-    assert ["agent 'ann' left unfinished" in each for each in (await run.info()).warnings] == [True] * warns
+    assert await warning_codes(run, about="'ann'") == [WarningCode.EFFECT_REPEATED] * warns
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
@@ -166,7 +175,7 @@ async def misuses_claims(agent):
             await agent.claim("plan", "tasks", "t1")
 
     await claim_in_step()
-    with pytest.raises(Invalid, match="task name"):
+    with raises_reason(Reason.INVALID_NAME):
         await agent.claim("plan", "tasks", "a/b")
     with pytest.raises(NotFound):
         await agent.claim("plan", "tasks", "t1")

@@ -8,9 +8,18 @@ from contextlib import suppress
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.runs.limits import permits
 from tallystick.workflows import ending
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_happened,
+    has_status,
+    note,
+    simulated,
+    warning_codes,
+)
 
 PAIR = tallystick.Limit("pair", concurrency=2)
 MUTEX = tallystick.Limit("mutex", concurrency=1)
@@ -174,7 +183,7 @@ async def test_a_run_that_has_returned_finishes_its_step_and_warns_of_the_next(c
         await (run := await client.agent("ann").start(returning, "mail")).result()
         assert (await run.info()).usage == {"dollars": 1}
     assert happened == ["mail begins", "returned", "mail ends"]
-    assert "has returned before its call of" in caplog.text
+    assert WarningCode.CALL_DROPPED in codes_of(caplog.messages)
 
 
 @simulated()
@@ -196,8 +205,7 @@ async def test_a_step_that_does_not_end_is_cancelled_with_a_warning(cluster, cli
     monkeypatch.setattr(ending, "LAST_ATTEMPTS_S", 5)
     async with client.worker(returning):
         await (run := await client.agent("ann").start(returning, "endless")).result(timeout_s=10)
-        (warning,) = (await run.info()).warnings
-    assert "has stopped waiting for step" in warning
+        assert await warning_codes(run) == [WarningCode.WORK_OUTLASTED]
     assert happened[-1] == "mail is cut"
 
 
@@ -256,6 +264,5 @@ async def test_a_block_that_was_left_keeps_its_permit_only_for_a_time(cluster, c
         await has_happened("mail begins")
         await (await client.agent("bob").start(locking, "other")).result(timeout_s=10)
         await has_status(run, "waiting")
-        (warning,) = (await run.info()).warnings
+        assert await warning_codes(run, about="'mutex'") == [WarningCode.LIMIT_EXCEEDED]
     assert happened[2:] == ["other", "mail ends"]
-    assert "no longer counts for limit 'mutex'" in warning

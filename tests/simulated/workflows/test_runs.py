@@ -12,7 +12,15 @@ import tallystick
 from tallystick import Compacted, Conflict, Invalid, NotFound, Reason, RunCancelled, StaleOwner, WorkersLost, ops
 from tallystick.workflows import control
 from tallystick_node.core import limits
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    raises_reason,
+    simulated,
+)
 
 
 @tallystick.workflow
@@ -222,7 +230,7 @@ async def test_retry_forgets_only_the_error_that_ended_the_run(cluster, client, 
         assert "in failing" in raised.value.__notes__[-1]
         assert (await run.info()).error == "KeyError: 'fatal'"
         await following.result()
-        with pytest.raises(Conflict, match="only a failed run"):
+        with raises_reason(Reason.RUN_CONFLICT, Conflict, status="done"):
             await following.retry()
         await run.retry()
         with pytest.raises(KeyError, match="fatal"):
@@ -240,7 +248,7 @@ async def test_retry_is_refused_once_a_state_that_was_read_is_gone(cluster, clie
         run = await agent.start(failing)
         await has_status(run, "failed")
     await agent.compact()
-    with pytest.raises(Compacted, match="Start a new run"):
+    with raises_reason(Reason.COMPACTED, Compacted):
         await run.retry()
 
 
@@ -413,7 +421,7 @@ async def test_runs_are_listed_newest_first_across_pages(cluster, client, monkey
     assert await listed(prefix="x/", status="Queued") == [runs[3].id, runs[2].id]
     assert await listed(status=["cancelled", "failed"]) == [runs[0].id]
     assert await listed(agent="y", workflow=listen) == [waiting.id]
-    with pytest.raises(Invalid, match="one of queued"):
+    with raises_reason(Reason.INVALID_REQUEST, field="status"):
         await listed(status="finished")
 
 
@@ -456,7 +464,7 @@ async def test_what_a_later_execution_could_not_repeat_is_refused(cluster, clien
             await agent.run(misusing, how)
     with pytest.raises(Invalid, match="belongs in a workflow"):
         await agent.receive()
-    with pytest.raises(Invalid, match="branches"):
+    with raises_reason(Reason.INVALID_REQUEST, field="agent"):
         await agent.on_branch("b").start(echo, "hi")
 
 
@@ -472,7 +480,7 @@ async def test_queues_inboxes_and_schedules_have_limits(cluster, client, monkeyp
         await add("first")
         with pytest.raises(tallystick.QuotaExceeded, match="the maximum"):
             await add("second")
-    with pytest.raises(Invalid, match="the limit is"):
+    with raises_reason(Reason.TOO_LARGE, field="message"):
         await client.agent("b").send("x" * 600_000)
 
 

@@ -8,10 +8,10 @@ from datetime import datetime
 import pytest
 
 import tallystick
-from tallystick import Invalid
-from tallystick.runs.pitfalls import warn_once
+from tallystick import Reason
+from tallystick._warnings import WarningCode
 from tallystick_node.services.cron import next_time_unix_ms
-from tests.simulated.workflows.harness import happened, simulated, waiting_run
+from tests.simulated.workflows.harness import codes_of, happened, raises_reason, simulated, waiting_run
 
 
 @tallystick.workflow
@@ -58,11 +58,10 @@ async def test_missed_times_fire_once_also_if_the_schedule_is_set_again(cluster,
 )
 @simulated()
 async def test_other_times_drop_a_missed_one_with_a_warning(cluster, client, caplog, hours, cron, warns):
-    warn_once.cache_clear()
     await client.agent("a").schedule("nightly", tick, "x", cron="0 3 * * *")
     await asyncio.sleep(hours * 3600)
     await client.agent("a").schedule("nightly", tick, "x", cron=cron)
-    assert ("while it was overdue" in caplog.text) == warns
+    assert (WarningCode.RUN_NOT_STARTED in codes_of(caplog.messages)) == warns
 
 
 @pytest.mark.slow
@@ -100,7 +99,7 @@ def test_times_follow_the_time_zone(cron, after, wanted):
     ("cron", "timezone"), [("daily", ""), ("0 0 30 2 *", ""), ("", ""), ("@daily", "Berlin"), ("@daily", "../etc")]
 )
 def test_a_mistake_is_named(cron, timezone):
-    with pytest.raises(Invalid, match="is not a"):
+    with raises_reason(Reason.INVALID_REQUEST, field="timezone" if timezone else "cron"):
         next_time_unix_ms(cron, timezone, 0)
 
 

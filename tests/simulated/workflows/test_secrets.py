@@ -16,6 +16,7 @@ from tests.simulated.workflows.harness import (
     killed_afterwards,
     note,
     output_of,
+    raises_reason,
     simulated,
 )
 
@@ -176,7 +177,7 @@ async def test_any_client_can_repeat_a_start(cluster, client, first, padding):
         for each in (client, back) if first == "plain" else (back, client):
             assert (await each.agent("a").start(fail, given, id="r")).id == "r"
             for other in [(echo, given), (fail, [TEXT, padding, True])]:
-                with pytest.raises(tallystick.Invalid, match="other arguments"):
+                with raises_reason(tallystick.Reason.KEY_REUSED):
                     await each.agent("a").start(*other, id="r")
 
 

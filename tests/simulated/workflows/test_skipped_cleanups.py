@@ -5,8 +5,16 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_happened,
+    has_status,
+    note,
+    simulated,
+    warning_codes,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -75,14 +83,14 @@ async def cancel_in_cleanup(client, cleanup, *, fails):
 @simulated()
 async def test_the_worker_logs_a_cancel_in_the_cleanup_of_an_error(cluster, client, caplog, cleanup):
     await cancel_in_cleanup(client, cleanup, fails=True)
-    assert caplog.text.count("[CLEANUP_SKIPPED]") == 1
+    assert codes_of(caplog.messages).count(WarningCode.CLEANUP_SKIPPED) == 1
 
 
 @pytest.mark.parametrize("cleanup", ["effect", "nested effect", "sleep"])
 @simulated()
 async def test_without_an_error_the_worker_logs_an_interrupted_effect(cluster, client, caplog, cleanup):
     await cancel_in_cleanup(client, cleanup, fails=False)
-    assert caplog.text.count("pay_back, so check whether") == ("effect" in cleanup)
+    assert codes_of(caplog.messages, about="pay_back").count(WarningCode.CLEANUP_SKIPPED) == ("effect" in cleanup)
 
 
 @tallystick.step(attempts=1)
@@ -145,7 +153,10 @@ async def test_a_retry_warns_of_an_undo_inside_a_cancelled_step(cluster, client,
     async with client.worker(undoes_in_a_step):
         await has_status(run := await client.agent("a").start(undoes_in_a_step), "failed")
     await run.retry()
-    assert (happened, "book after the error that ended it" in caplog.text) == (["booked", "released"], True)
+    assert (happened, WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about="book")) == (
+        ["booked", "released"],
+        True,
+    )
 
 
 @simulated()
@@ -157,10 +168,9 @@ async def test_a_plain_run_warns_of_an_undo_when_it_fails(cluster, client, caplo
         finally:
             await book("released")
 
-    warn_once.cache_clear()
     with pytest.raises(ConnectionError):
         await client.agent("a").run(trip)
-    assert "a continued run still counts them as done" in caplog.text
+    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages)
 
 
 async def book_for_a_while():
@@ -181,7 +191,7 @@ async def gathers(agent, has_cleanup):
 async def test_a_failed_run_warns_of_an_unfinished_task_until_a_retry_continues_it(cluster, client, has_cleanup):
     async with client.worker(gathers):
         await has_status(run := await client.agent("a").start(gathers, has_cleanup), "failed")
-        assert ["book was unfinished" in each for each in (await run.info()).warnings] == [True] * has_cleanup
+        assert await warning_codes(run, about="book") == [WarningCode.CLEANUP_SKIPPED] * has_cleanup
         happened.append("repaired")
         await run.retry()
         await run.result()
@@ -195,11 +205,13 @@ async def test_a_plain_run_warns_of_the_call_that_such_a_task_can_no_longer_make
         await asyncio.gather(fetch("early"), *tasks)
 
     tasks = []
-    warn_once.cache_clear()
     with pytest.raises(ConnectionError):
         await client.agent("a").run(plain)
     await asyncio.wait(tasks)
-    assert (happened, "book after its run had ended" in caplog.text) == (["booked", "refund"], True)
+    assert (happened, WarningCode.CALL_DROPPED in codes_of(caplog.messages, about="book")) == (
+        ["booked", "refund"],
+        True,
+    )
 
 
 @tallystick.step
@@ -228,4 +240,4 @@ async def test_the_effect_of_an_unfinished_task_may_be_inside_a_step(cluster, cl
         run = await client.agent("a").start(arranges, has_effect, is_replayed)
         await cluster.sleep(300)
         await has_status(run, "failed")
-    assert ["book was unfinished" in each for each in (await run.info()).warnings] == [True] * has_effect
+    assert await warning_codes(run, about="book") == [WarningCode.CLEANUP_SKIPPED] * has_effect

@@ -7,8 +7,9 @@ import asyncio
 import pytest
 
 import tallystick
+from tallystick._warnings import WarningCode
 from tallystick.workflows.store import WorkflowStore
-from tests.simulated.workflows.harness import output_of, simulated
+from tests.simulated.workflows.harness import codes_of, output_of, simulated
 
 
 @tallystick.step
@@ -52,7 +53,7 @@ async def test_output_on_its_way_is_stored_once(cluster, client, has_arrived, mo
         run = await client.agent("a").start(speak_despite_cancels)
         await run.result(timeout_s=5)
     assert await output_of(run) == [("value", "word"), ("end", "done")]
-    assert "restarting" in caplog.text
+    assert WarningCode.TASK_RESTARTED in codes_of(caplog.messages)
 
 
 @simulated()
@@ -75,7 +76,7 @@ async def test_a_run_whose_deadline_is_no_longer_watched_is_recovered(cluster, c
         await asyncio.sleep(0.2)
         next(task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_watch_deadline").cancel()
         await run.result(timeout_s=10)
-    assert caplog.text.count("other code cancelled a task of run") == 1
+    assert codes_of(caplog.messages).count(WarningCode.RUN_INTERRUPTED) == 1
 
 
 @pytest.mark.slow

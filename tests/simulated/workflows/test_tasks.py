@@ -9,8 +9,8 @@ import pytest
 
 import tallystick
 from tallystick import Invalid, ops
-from tallystick.runs.pitfalls import warn_once
-from tests.simulated.workflows.harness import happened, has_status, note, simulated
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import codes_of, happened, has_status, note, simulated
 
 
 @tallystick.workflow
@@ -59,10 +59,9 @@ async def limited(agent, how):
 @pytest.mark.parametrize("how", ["wait_for", "timeout"])
 @simulated()
 async def test_a_time_limit_of_asyncio_keeps_the_worker_and_leaves_room_for_a_child(cluster, client, how, caplog):
-    warn_once.cache_clear()
     async with client.worker(limited, listening_meanwhile, concurrency=1):
         assert await (await client.agent("a").start(limited, how)).result(timeout_s=40) == "timed out"
-    assert (happened, "Use timeout_s" in caplog.text) == (["finished"], True)
+    assert (happened, WarningCode.WORKER_KEPT in codes_of(caplog.messages, about="timeout_s")) == (["finished"], True)
 
 
 @tallystick.workflow
@@ -172,9 +171,8 @@ async def ticking(agent):
 @pytest.mark.slow
 @simulated()
 async def test_a_task_that_keeps_a_waiting_run_on_its_worker_for_long_is_warned_about(cluster, client, caplog):
-    warn_once.cache_clear()
     await client.agent("a").run(ticking)
-    assert "workflow ticking keeps its worker" in caplog.text
+    assert WarningCode.WORKER_KEPT in codes_of(caplog.messages, about="ticking")
 
 
 SLOTS = asyncio.Semaphore()

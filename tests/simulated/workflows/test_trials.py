@@ -12,13 +12,14 @@ import pytest
 import tallystick
 from tallystick import AlreadyExists, Invalid, Reason, TrialStopped, ops
 from tallystick._shared.calls import calls_of
+from tallystick._warnings import WarningCode
 from tallystick.secrets import Env
 from tallystick.testing import replay_run
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.trials import case as cases
 from tallystick_node.cli.errors import CliError
 from tests.simulated.harness.schemas import BY_NUMBER, begin
-from tests.simulated.workflows.harness import has_status, simulated
+from tests.simulated.workflows.harness import codes_of, has_status, simulated
 from tests.support.complaint import check_complaint, evaluated
 
 pytestmark = pytest.mark.slow
@@ -489,7 +490,7 @@ async def test_a_child_of_a_global_client_is_one_in_the_trial_of_a_file(cluster,
     async with client.worker(parent, child):
         await (await finished(client, parent)).export(path := tmp_path / "case.json")
     assert (await replay_run(parent, path)).result == "from child"
-    assert "CHILD_UNREACHED" not in caplog.text
+    assert WarningCode.CHILD_UNREACHED not in codes_of(caplog.messages)
 
 
 @tallystick.workflow

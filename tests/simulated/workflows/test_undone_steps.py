@@ -6,8 +6,9 @@ import pytest
 
 import tallystick
 from tallystick._shared.calls import calls_of
+from tallystick._warnings import WarningCode
 from tallystick.workflows.store import WorkflowStore
-from tests.simulated.workflows.harness import happened, simulated
+from tests.simulated.workflows.harness import codes_of, happened, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -85,7 +86,7 @@ async def test_a_failed_run_has_stored_its_cleanup(cluster, client, caplog, plac
     assert failure["step_after"] == ("" if cleanup == "none" else "room")  # An HTTP policy refuses the retry for it.
     assert (await run.info()).warnings == ()
     await run.retry()
-    assert ("called room after the error" in caplog.text) == (cleanup != "none")
+    assert (WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about="room")) == (cleanup != "none")
 
 
 @pytest.mark.long(keep=1)

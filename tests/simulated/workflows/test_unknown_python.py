@@ -8,7 +8,8 @@ import pytest
 
 import tallystick
 from tallystick._inspection import assumptions
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import codes_of, happened, has_happened, has_status, note, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,7 @@ async def polling_unseen(agent):
 @simulated()
 async def test_the_worker_warns_once_and_keeps_a_run_that_waits(cluster, client, caplog):
     async with client.worker(waiting_unseen):
-        assert "runs keep their worker" in caplog.text
+        assert WarningCode.UNKNOWN_PYTHON in codes_of(caplog.messages)
         assert await (await client.agent("a").start(waiting_unseen)).result(timeout_s=30) == [None, "noted"]
     assert (happened, len(caplog.messages)) == (["executed", "noted"], 1)
 

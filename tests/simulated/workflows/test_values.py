@@ -15,14 +15,14 @@ from pydantic import BaseModel, Field, PositiveInt, SecretStr
 from typing_extensions import TypedDict
 
 import tallystick
-from tallystick import Invalid, ops
+from tallystick import Invalid, Reason, ops
 from tallystick._model.serialize import to_json
 from tallystick._model.shaped import Shaped
 from tallystick.runs.previews import error_line
 from tallystick.runs.serialization.arguments_and_results import reader, sent_shape
 from tallystick.workflows.arguments import Input
 from tallystick_node.cli.json_input import read_argument
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, raises_reason, simulated
 from tests.support.typed_values import BERLIN, NEWER, NOON, Box, Change, Choice, Move, Order, Price, types_of
 
 Things = tuple[Change, Price, Order, Choice, datetime, str]
@@ -109,7 +109,7 @@ async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cl
     async with client.worker(count_copies):
         assert [await result("marked", Input("20")), await result("marked", "20")] == [20, 20]
         for copies in ("20", Input("20")):
-            with pytest.raises(Invalid, match="'copies' does not fit"):
+            with raises_reason(Reason.SCHEMA_VIOLATION, field="copies"):
                 await result("plain", copies)
 
 
@@ -117,7 +117,7 @@ async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cl
 async def test_a_run_with_an_unfit_argument_fails_before_its_code_begins(cluster, client):
     async with client.worker(count_volumes):
         for volumes in (Input("five"), "5"):
-            with pytest.raises(Invalid, match="'volumes' does not fit"):
+            with raises_reason(Reason.SCHEMA_VIOLATION, field="volumes"):
                 await (await client.agent("a").start("count_volumes", volumes)).result()
     assert not happened
 
@@ -243,7 +243,7 @@ async def test_what_no_annotation_restores_is_refused_on_every_route(cluster, cl
     take.__annotations__ = {"given": wanted}
     agent = client.agent("a")
     for send, *first in ((agent.start, tallystick.workflow(take)), (agent.start, "take"), (agent.send,)):
-        with pytest.raises(Invalid, match="VALUE_LOST"):
+        with raises_reason(Reason.VALUE_LOST):
             await send(*first, value)
 
 
@@ -305,7 +305,7 @@ async def test_writes_take_objects_and_keys_may_be_numbers(cluster, client):
         "said": [{"reason": "eos"}],
     }
     await agent.send("paid", key=812)
-    with pytest.raises(Invalid, match="another message"):
+    with raises_reason(Reason.KEY_REUSED):
         await agent.send("other", key="812")
     assert (await agent.start("w", id=7)).id == agent.get_run(7).id == "7"
     assert (await agent.schedule("s", "w", cron="0 7 * * *", timezone=BERLIN)).timezone == "Europe/Berlin"
@@ -322,7 +322,7 @@ def test_a_result_that_is_a_typed_dict_keeps_its_lists_and_its_keys(said):
 
 
 def test_a_message_with_keys_that_its_typed_dict_does_not_list_is_refused():
-    with pytest.raises(Invalid, match="VALUE_LOST"):
+    with raises_reason(Reason.VALUE_LOST):
         reader("a message", list[Said])([{"parts": [], "reasoning": "b"}])
 
 
@@ -332,7 +332,7 @@ def test_a_run_takes_none_only_where_that_is_the_default():
         return title, note
 
     assert annotate.with_arguments(None, {"args": ["a", None]})() == ("a", None)
-    with pytest.raises(Invalid, match="'title' does not fit"):
+    with raises_reason(Reason.SCHEMA_VIOLATION, field="title"):
         annotate.with_arguments(None, {"args": [None]})
 
 

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick import Invalid, NotFound, ops
+from tallystick import Invalid, NotFound, Reason, ops
 from tallystick_node.core import limits
 from tallystick_node.services.value_changes import ValueChanges
-from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, note, raises_reason, simulated
 
 pytestmark = pytest.mark.slow
 KINDS = pytest.mark.parametrize("kind", ["context", "agent"])
@@ -63,7 +63,7 @@ async def test_a_wait_ends_with_its_time_its_target_or_its_run(cluster, client, 
         await cancelled.cancel()
         await has_status(cancelled, "cancelled")
         await (client.agent("plan").delete() if kind == "agent" else client.delete_context("plan"))
-        with pytest.raises(NotFound, match="deleted"):
+        with raises_reason(Reason.AGENT_NOT_FOUND if kind == "agent" else Reason.CONTEXT_NOT_FOUND, NotFound):
             await orphan.result()
 
 

@@ -9,9 +9,17 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import tallystick
-from tallystick import Conflict, Invalid, NotFound, Reason, RunCancelled
+from tallystick import Conflict, NotFound, Reason, RunCancelled
 from tallystick.workflows.execution import WAITING_S
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    raises_reason,
+    simulated,
+)
 
 
 @tallystick.workflow
@@ -57,7 +65,7 @@ async def test_the_time_of_a_sleep_is_that_of_its_first_execution(cluster, clien
     async with client.worker(counting_down):
         await run.result()
     assert 60 <= cluster.now_s - began_s < 61
-    with pytest.raises(Invalid, match="time zone"):
+    with raises_reason(Reason.INVALID_REQUEST, field="at"):
         await client.agent("a").start(counting_down, at=datetime(2030, 1, 1))  # noqa: DTZ001
 
 
@@ -95,7 +103,7 @@ async def test_each_message_is_taken_once_and_in_order(cluster, client):
         for message in ("early", 3, 4):
             await agent.send(message, key="k" if message == "early" else None)
         assert [await first.result(), await second.result()] == [["early", {"n": 2}, 3], [4]]
-    with pytest.raises(Invalid, match="another message"):
+    with raises_reason(Reason.KEY_REUSED):
         await agent.send("late", key="k")
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, simulated
+from tests.simulated.workflows.harness import happened, raises_reason, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -26,17 +26,13 @@ async def refunds(agent, amount, has_key=True, asks=False):
     await agent.sleep(3600)
 
 
-def is_refused():
-    return pytest.raises(tallystick.Invalid, check=lambda error: error.reason is tallystick.Reason.AMBIGUOUS_CALL)
-
-
 @pytest.mark.parametrize("has_key", [True, False])
 @simulated()
 async def test_a_later_run_with_another_amount_is_refused(cluster, client, has_key):
     agent = client.agent("a")
     for amount, asks in ((10, False), (10, False), (25, True)):
         await agent.run(refunds, amount, has_key, asks)
-    with is_refused():
+    with raises_reason(tallystick.Reason.AMBIGUOUS_CALL):
         await agent.run(refunds, 25, has_key)
     assert happened == [(7, 10)]
 
@@ -47,7 +43,7 @@ async def test_so_is_a_plain_run(cluster, client):
         await refund_with_key(7, amount)
 
     await client.agent("a").run(refund, 10)
-    with is_refused():
+    with raises_reason(tallystick.Reason.AMBIGUOUS_CALL):
         await client.agent("a").run(refund, 25)
 
 
@@ -77,6 +73,6 @@ async def handles_requests(agent, amounts):
 @simulated()
 async def test_so_is_a_later_step_of_the_same_run(cluster, client):
     await client.agent("a").run(handles_requests, [10, 10])
-    with is_refused():
+    with raises_reason(tallystick.Reason.AMBIGUOUS_CALL):
         await client.agent("b").run(handles_requests, [10, 25])
     assert happened == [(7, 10)] * 2

@@ -7,10 +7,19 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick import Conflict, Unavailable, Undecided, ops
-from tallystick.runs.pitfalls import warn_once
+from tallystick import Conflict, Reason, Unavailable, Undecided, ops
+from tallystick._warnings import WarningCode
 from tallystick.testing import flaky
-from tests.simulated.workflows.harness import happened, has_happened, killed_afterwards, note, output_of, simulated
+from tests.simulated.workflows.harness import (
+    codes_of,
+    happened,
+    has_happened,
+    killed_afterwards,
+    note,
+    output_of,
+    raises_reason,
+    simulated,
+)
 
 
 @tallystick.step
@@ -80,7 +89,7 @@ async def test_a_worker_stops_when_its_client_is_closed_and_its_run_continues_el
     async with other.worker(job, ttl_s=1) as worker:
         await has_happened("a 1")
         await other.close()
-        with pytest.raises(Unavailable, match="closed"):
+        with raises_reason(Reason.STOPPING, Unavailable):
             await asyncio.wait_for(worker.wait(), 1)
     async with client.worker(job):
         assert await run.result() == "a"
@@ -110,7 +119,7 @@ async def nesting(agent):
 
 @simulated()
 async def test_a_workflow_cannot_run_another_one_on_its_own_agent(cluster, client):
-    with pytest.raises(Conflict, match="one run at a time"):
+    with raises_reason(Reason.RUN_CIRCLE, Conflict):
         await asyncio.wait_for(client.agent("a").run(nesting), 60)
 
 
@@ -121,10 +130,9 @@ async def delegating(agent):
 
 @simulated()
 async def test_a_wait_for_a_run_that_no_worker_takes_is_warned_about(cluster, client, caplog):
-    warn_once.cache_clear()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(client.agent("a").run(delegating), 20)
-    assert "a run of workflow job is waited for, but no worker takes it" in caplog.text
+    assert WarningCode.NO_WORKER in codes_of(caplog.messages, about="workflow job")
 
 
 @tallystick.workflow(max_recoveries=1000)
