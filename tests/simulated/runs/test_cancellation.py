@@ -14,6 +14,7 @@ import pytest
 from tallystick import Agent, Client, StepStatus, Unavailable, ops
 from tallystick._common.cancellation import END_S
 from tallystick.testing import SimCluster
+from tests.simulated.runs.harness import simulated
 
 TTL_S = 600.0
 SOON_S = 1.0
@@ -131,7 +132,10 @@ def cancelled_at(points: Container[int], work: Coroutine[Any, Any, object]) -> G
 @pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 2, 9])
 @pytest.mark.parametrize("block", ["lease", "run", "pause"])
-def test_nothing_stays_taken_wherever_a_block_with_a_step_is_cancelled(block: str, times: int) -> None:
+@simulated()
+async def test_nothing_stays_taken_wherever_a_block_with_a_step_is_cancelled(
+    cluster: SimCluster, block: str, times: int
+) -> None:
     async def work(agent: Agent) -> None:
         await agent.step("send", lambda: 1)
 
@@ -142,42 +146,37 @@ def test_nothing_stays_taken_wherever_a_block_with_a_step_is_cancelled(block: st
         async with agent.lease(ttl_s=TTL_S) if block == "lease" else agent.pause():
             await work(agent)
 
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as other:
-            for point in itertools.count():
-                async with cluster.connect() as one:
-                    task = asyncio.create_task(use(one.agent(f"a{point}"), point))
-                    await asyncio.wait((task,))
-                agent = other.agent(f"a{point}")
-                await is_free(other, agent.name)
-                async with agent.pause(wait_s=0):
-                    if times == 1:  # a second cancellation lets the release overtake the end of the step
-                        await work(agent)
-                if not task.cancelled():
-                    task.result()
-                    assert point > 3
-                    assert not task.cancelling()
-                    return
-
-    run(scenario)
+    async with cluster.connect() as other:
+        for point in itertools.count():
+            async with cluster.connect() as one:
+                task = asyncio.create_task(use(one.agent(f"a{point}"), point))
+                await asyncio.wait((task,))
+            agent = other.agent(f"a{point}")
+            await is_free(other, agent.name)
+            async with agent.pause(wait_s=0):
+                if times == 1:  # a second cancellation lets the release overtake the end of the step
+                    await work(agent)
+            if not task.cancelled():
+                task.result()
+                assert point > 3
+                assert not task.cancelling()
+                return
 
 
 @pytest.mark.slow
-def test_a_claim_is_released() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as one, one.context("work") as mine:
-            board = mine.board("tasks")
+@simulated(contexts=True)
+async def test_a_claim_is_released(cluster: SimCluster) -> None:
+    async with cluster.connect() as one, one.context("work") as mine:
+        board = mine.board("tasks")
 
-            async def use(_: Client, name: str, mark: Mark) -> None:
-                async with await board.claim(name, ttl_s=TTL_S):
-                    mark()
+        async def use(_: Client, name: str, mark: Mark) -> None:
+            async with await board.claim(name, ttl_s=TTL_S):
+                mark()
 
-            for turn in range(4):
-                await asyncio.wait((await cancel_after(turn, use, one, f"t{turn}"),))
-                await cluster.sleep(0.1)
-                assert await board.claims() == {}
-
-    run(scenario, contexts=True)
+        for turn in range(4):
+            await asyncio.wait((await cancel_after(turn, use, one, f"t{turn}"),))
+            await cluster.sleep(0.1)
+            assert await board.claims() == {}
 
 
 def test_a_turn_whose_block_has_ended_is_ended() -> None:
@@ -214,105 +213,97 @@ def test_the_outcome_of_an_effect_is_recorded(outcome: str) -> None:
 
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("block", ["lease", "run", "pause"])
-def test_a_step_that_did_not_start_is_recorded_before_a_waiting_client_gets_the_lease(block: str) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as one, cluster.connect() as other:
+@simulated()
+async def test_a_step_that_did_not_start_is_recorded_before_a_waiting_client_gets_the_lease(
+    cluster: SimCluster, block: str
+) -> None:
+    async with cluster.connect() as one, cluster.connect() as other:
 
-            async def take_over() -> None:
-                agent = other.agent("a")
-                async with agent.lease(wait_s=5 * SOON_S):
-                    assert await agent.step("send", lambda: 2) == 2
+        async def take_over() -> None:
+            agent = other.agent("a")
+            async with agent.lease(wait_s=5 * SOON_S):
+                assert await agent.step("send", lambda: 2) == 2
 
-            async def work(agent: Agent) -> None:
-                group.create_task(take_over())
-                await cluster.sleep(0.1)
-                await cluster.fail_next(after_effect=True)  # the step begins, and the answer takes a retry
-                limit.reschedule(asyncio.get_running_loop().time())
-                await agent.step("send", lambda: 1)
+        async def work(agent: Agent) -> None:
+            group.create_task(take_over())
+            await cluster.sleep(0.1)
+            await cluster.fail_next(after_effect=True)  # the step begins, and the answer takes a retry
+            limit.reschedule(asyncio.get_running_loop().time())
+            await agent.step("send", lambda: 1)
 
-            async with asyncio.TaskGroup() as group:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(None) as limit:
-                        agent = one.agent("a")
-                        if block == "run":
-                            await agent.run(work)
-                        async with agent.lease() if block == "lease" else agent.pause():
-                            await work(agent)
-                assert limit.expired()
-
-    run(scenario)
+        async with asyncio.TaskGroup() as group:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as limit:
+                    agent = one.agent("a")
+                    if block == "run":
+                        await agent.run(work)
+                    async with agent.lease() if block == "lease" else agent.pause():
+                        await work(agent)
+            assert limit.expired()
 
 
 @pytest.mark.slow
-def test_a_late_release_does_not_end_the_next_lease_of_the_same_holder() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async def use(client: Client, name: str, mark: Mark) -> None:
-            async with client.agent(name).lease(holder="me"):
-                await cluster.fail_next()  # the release takes a retry
-                mark()
+@simulated()
+async def test_a_late_release_does_not_end_the_next_lease_of_the_same_holder(cluster: SimCluster) -> None:
+    async def use(client: Client, name: str, mark: Mark) -> None:
+        async with client.agent(name).lease(holder="me"):
+            await cluster.fail_next()  # the release takes a retry
+            mark()
 
-        async with cluster.connect() as one:
-            await asyncio.wait((await cancel_after(0, use, one, "a"),))
-            await cluster.sleep(0.0001)
-            async with one.agent("a").lease(holder="me", wait_s=0) as lease:
-                await cluster.sleep(SOON_S)
-                await lease.renew()
-                assert lease.epoch == 2
-
-    run(scenario)
+    async with cluster.connect() as one:
+        await asyncio.wait((await cancel_after(0, use, one, "a"),))
+        await cluster.sleep(0.0001)
+        async with one.agent("a").lease(holder="me", wait_s=0) as lease:
+            await cluster.sleep(SOON_S)
+            await lease.renew()
+            assert lease.epoch == 2
 
 
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("turns", [0, 8])
-def test_a_write_that_outlasts_its_run_does_not_acquire_the_lease_again(turns: int) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as one:
-            again: list[asyncio.Future[None]] = []
+@simulated()
+async def test_a_write_that_outlasts_its_run_does_not_acquire_the_lease_again(cluster: SimCluster, turns: int) -> None:
+    async with cluster.connect() as one:
+        again: list[asyncio.Future[None]] = []
 
-            async def work(agent: Agent) -> None:
-                acquire_again = agent._fence._upkeep.acquire_again
-                assert acquire_again is not None
-                again.append(asyncio.ensure_future(acquire_again(agent.epoch)))  # as after a refusal
-                for _ in range(turns):
-                    await asyncio.sleep(0)
-                raise ZeroDivisionError
+        async def work(agent: Agent) -> None:
+            acquire_again = agent._fence._upkeep.acquire_again
+            assert acquire_again is not None
+            again.append(asyncio.ensure_future(acquire_again(agent.epoch)))  # as after a refusal
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            raise ZeroDivisionError
 
-            with pytest.raises(ZeroDivisionError):
-                await one.agent("a").run(work)
-            await asyncio.gather(*again, return_exceptions=True)
+        with pytest.raises(ZeroDivisionError):
+            await one.agent("a").run(work)
+        await asyncio.gather(*again, return_exceptions=True)
+        await is_free(one, "a")
+
+
+@simulated()
+async def test_without_a_node_the_cancellation_arrives_at_once_and_the_release_gives_up(cluster: SimCluster) -> None:
+    async with cluster.connect() as one:
+        lease = await one.agent("a").lease(ttl_s=TTL_S).__aenter__()
+        await cluster.kill("a")
+        began_s = cluster.now_s
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.1):
+                await lease.release(timeout_s=TTL_S)
+        assert cluster.now_s - began_s == pytest.approx(0.1, abs=0.01)
+        assert one._calls.background._giving_back
+        await cluster.sleep(END_S + SOON_S)
+        assert not one._calls.background._giving_back
+
+
+@simulated()
+async def test_closing_finishes_although_it_is_cancelled(cluster: SimCluster) -> None:
+    async with cluster.connect() as other:
+        one = cluster.connect()
+        await asyncio.wait((await cancel_after(0, in_lease, one, "a"),))
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await one.close()
+        await cluster.sleep(SOON_S)
+        await is_free(other, "a")
+        with pytest.raises(Unavailable, match="closed"):
             await is_free(one, "a")
-
-    run(scenario)
-
-
-def test_without_a_node_the_cancellation_arrives_at_once_and_the_release_gives_up() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as one:
-            lease = await one.agent("a").lease(ttl_s=TTL_S).__aenter__()
-            await cluster.kill("a")
-            began_s = cluster.now_s
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0.1):
-                    await lease.release(timeout_s=TTL_S)
-            assert cluster.now_s - began_s == pytest.approx(0.1, abs=0.01)
-            assert one._calls.background._giving_back
-            await cluster.sleep(END_S + SOON_S)
-            assert not one._calls.background._giving_back
-
-    run(scenario)
-
-
-def test_closing_finishes_although_it_is_cancelled() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as other:
-            one = cluster.connect()
-            await asyncio.wait((await cancel_after(0, in_lease, one, "a"),))
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0):
-                    await one.close()
-            await cluster.sleep(SOON_S)
-            await is_free(other, "a")
-            with pytest.raises(Unavailable, match="closed"):
-                await is_free(one, "a")
-
-    run(scenario)

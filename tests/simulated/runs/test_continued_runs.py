@@ -9,11 +9,13 @@ import pytest
 
 import tallystick
 from tallystick import GiveUp, ops, step
+from tallystick._warnings import WarningCode
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.questions import question_log
 from tallystick.runs.replay import Replay
 from tallystick.runs.scope import outside_runs
 from tallystick.testing import SimCluster
+from tests.simulated.workflows.harness import codes_of
 from tests.support.beside_runs import beside_run
 
 pytestmark = pytest.mark.usefixtures("run_warnings")
@@ -362,7 +364,7 @@ def test_the_retry_policy_chooses_errors_and_pauses(world, options, pauses_s, ca
 
     assert world.play(work, executions=1) == ["OSError"]
     assert [round(later - first) for first, later in itertools.pairwise(world.effects)] == pauses_s
-    assert caplog.text.count("fetch of agent a failed") == len(pauses_s)
+    assert codes_of(caplog.messages, about="fetch").count(WarningCode.ATTEMPT_FAILED) == len(pauses_s)
 
 
 def test_the_timeout_of_a_step_is_remembered(world, run_warnings):

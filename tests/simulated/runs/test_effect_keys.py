@@ -6,12 +6,13 @@ import hashlib
 
 import pytest
 
-from tallystick import Agent
+from tallystick import Agent, Client
 from tallystick.testing import SimCluster
 from tallystick_node.api import steps as step_calls
 from tallystick_node.core.steps import BeginStep
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.nodes.test_backups import saved
+from tests.simulated.runs.harness import simulated
 
 
 class Bank:
@@ -28,22 +29,19 @@ async def key(agent: Agent, name: str) -> str:
     return (await agent.steps.begin(name)).step.effect_key
 
 
-def test_a_step_pays_once_on_all_branches_and_after_a_merge() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        bank = Bank()
-        async with cluster.connect() as client:
-            agent = client.agent("shop")
-            await agent.steps.begin("before")
-            for name in ("on-main-first", "on-a-branch-first"):
-                branch = await agent.fork(name, at=1)
-                first, second = (agent, branch) if name == "on-main-first" else (branch, agent)
-                assert await first.step(name, bank.pay) == await second.step(name, bank.pay)
-                await agent.history.merge(name)
-                assert await client.agent("shop").step(name, bank.pay) == len(bank.paid)
-            assert list(bank.paid.values()) == [1, 2]
-
-    with SimCluster(nodes=3, seed=1) as cluster:
-        cluster.run(scenario)
+@simulated(nodes=3)
+async def test_a_step_pays_once_on_all_branches_and_after_a_merge(cluster: SimCluster) -> None:
+    bank = Bank()
+    async with cluster.connect() as client:
+        agent = client.agent("shop")
+        await agent.steps.begin("before")
+        for name in ("on-main-first", "on-a-branch-first"):
+            branch = await agent.fork(name, at=1)
+            first, second = (agent, branch) if name == "on-main-first" else (branch, agent)
+            assert await first.step(name, bank.pay) == await second.step(name, bank.pay)
+            await agent.history.merge(name)
+            assert await client.agent("shop").step(name, bank.pay) == len(bank.paid)
+        assert list(bank.paid.values()) == [1, 2]
 
 
 @pytest.mark.slow
@@ -93,20 +91,18 @@ def begin_of_first_release(*fields, **named) -> BeginStep:
     return BeginStep(*fields, **{**named, "has_named_effect": False})
 
 
-def test_steps_from_before_the_upgrade_keep_their_keys_on_branches_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect() as client:
-            agent = client.agent("shop")
-            with monkeypatch.context() as older:
-                older.setattr(step_calls, "BeginStep", begin_of_first_release)
-                began = await agent.steps.begin("pay", idempotency_key="k")
-            assert began.step.effect_key == hashlib.sha256(f"{client.namespace}\nshop\n1".encode()).hexdigest()[:32]
-            again = await agent.steps.begin("pay", idempotency_key="k")  # the answer was lost during the upgrade
-            assert again.is_granted and again.step == began.step
-            branch = await agent.fork("b", at=0)
-            retried = await agent.steps.begin("pay", retry_of=1)
-            keys = {began.step.effect_key, retried.step.effect_key, await key(branch, "pay")}
-            assert len(keys) == 1 and await key(branch, "refund") == await key(agent, "refund") not in keys
-
-    with SimCluster(nodes=1, seed=1) as cluster:
-        cluster.run(scenario)
+@simulated()
+async def test_steps_from_before_the_upgrade_keep_their_keys_on_branches_too(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = client.agent("shop")
+    with monkeypatch.context() as older:
+        older.setattr(step_calls, "BeginStep", begin_of_first_release)
+        began = await agent.steps.begin("pay", idempotency_key="k")
+    assert began.step.effect_key == hashlib.sha256(f"{client.namespace}\nshop\n1".encode()).hexdigest()[:32]
+    again = await agent.steps.begin("pay", idempotency_key="k")  # the answer was lost during the upgrade
+    assert again.is_granted and again.step == began.step
+    branch = await agent.fork("b", at=0)
+    retried = await agent.steps.begin("pay", retry_of=1)
+    keys = {began.step.effect_key, retried.step.effect_key, await key(branch, "pay")}
+    assert len(keys) == 1 and await key(branch, "refund") == await key(agent, "refund") not in keys

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any
 
 import pytest
 
 import tallystick
-from tallystick import JSON, Agent, Client, Invalid, PayloadRef, ops
+from tallystick import JSON, Agent, Client, PayloadRef, Reason, ops
+from tallystick._warnings import WarningCode
 from tallystick.runs import step_function
 from tallystick.runs.call_identity import recorded_arguments
 from tallystick.runs.call_identity.recorded_arguments import CALL
 from tallystick.testing import SimCluster
+from tests.simulated.runs.harness import simulated
+from tests.simulated.workflows.harness import codes_of, raises_reason
 from tests.support.beside_runs import beside_run
 
 
@@ -37,15 +40,6 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 class Killed(BaseException):
     """Ends a program in the middle of a side effect."""
-
-
-def simulated(scenario: Callable[[Client], Awaitable[None]]) -> None:
-    async def with_client(cluster: SimCluster) -> None:
-        async with cluster.connect(actor="me") as client:
-            await scenario(client)
-
-    with SimCluster(nodes=1, seed=5) as cluster:
-        cluster.run(with_client)
 
 
 def chat(length: int, start: int = 0, words: int = 200) -> list[JSON]:
@@ -101,43 +95,40 @@ async def events(agent: Agent) -> list[Any]:
     return [entry async for entry in agent.log() if entry.kind == CALL]
 
 
-def test_a_run_reads_the_state_once_while_only_its_steps_write(reads: list[str]) -> None:
-    async def scenario(client: Client) -> None:
-        service = Service()
+@simulated()
+async def test_a_run_reads_the_state_once_while_only_its_steps_write(client: Client, reads: list[str]) -> None:
+    service = Service()
 
-        async def work(agent: Agent) -> None:
-            for turn, key in enumerate("mbz"):
-                stored = (await agent.read()).state if turn else {}
-                assert await note(key) == repr(stored)
-                await asyncio.gather(service.reply(turn, "a"), service.reply(turn + 10, "b"))
+    async def work(agent: Agent) -> None:
+        for turn, key in enumerate("mbz"):
+            stored = (await agent.read()).state if turn else {}
+            assert await note(key) == repr(stored)
+            await asyncio.gather(service.reply(turn, "a"), service.reply(turn + 10, "b"))
 
-        await client.agent("a").run(work)
-        assert reads == ["a"]
-
-    simulated(scenario)
+    await client.agent("a").run(work)
+    assert reads == ["a"]
 
 
-def test_a_step_sees_every_other_write() -> None:
-    async def scenario(client: Client) -> None:
-        async def work(agent: Agent) -> None:
-            await note("a")
-            await beside_run(agent.append(ops.set("/own", 1)))
-            assert "'own': 1" in await note("b")
-            await agent.step("by-name", lambda: None, change=ops.increment("/own"))
-            assert "'own': 2" in await note("c")
-            await agent.step("with-parents", lambda: None, change=ops.set("/x/y", 3))
-            assert "'x': {'y': 3}" in await note("d")
-            editor = client.agent("a")
-            async with editor.pause():
-                await beside_run(editor.append(ops.set("/edited", 1)))
-            assert "'edited': 1" in await note("e")
+@simulated()
+async def test_a_step_sees_every_other_write(client: Client) -> None:
+    async def work(agent: Agent) -> None:
+        await note("a")
+        await beside_run(agent.append(ops.set("/own", 1)))
+        assert "'own': 1" in await note("b")
+        await agent.step("by-name", lambda: None, change=ops.increment("/own"))
+        assert "'own': 2" in await note("c")
+        await agent.step("with-parents", lambda: None, change=ops.set("/x/y", 3))
+        assert "'x': {'y': 3}" in await note("d")
+        editor = client.agent("a")
+        async with editor.pause():
+            await beside_run(editor.append(ops.set("/edited", 1)))
+        assert "'edited': 1" in await note("e")
 
-        await client.agent("a").run(work)
-
-    simulated(scenario)
+    await client.agent("a").run(work)
 
 
-def test_a_failed_attempt_leaves_nothing_in_the_state() -> None:
+@simulated()
+async def test_a_failed_attempt_leaves_nothing_in_the_state(client: Client) -> None:
     failures = [ConnectionError()]
 
     @tallystick.step(attempts=2)
@@ -150,16 +141,14 @@ def test_a_failed_attempt_leaves_nothing_in_the_state() -> None:
         await note("a")
         await mark()
 
-    async def scenario(client: Client) -> None:
-        await client.agent("a").save({"messages": chat(40, words=1)})
-        await client.agent("a").run(work)
-        assert (await client.agent("a").read(path="/messages/0/marks")).state == 1
-
-    simulated(scenario)
+    await client.agent("a").save({"messages": chat(40, words=1)})
+    await client.agent("a").run(work)
+    assert (await client.agent("a").read(path="/messages/0/marks")).state == 1
 
 
 @pytest.mark.slow
-def test_a_window_above_the_size_of_a_mutation_moves() -> None:
+@simulated()
+async def test_a_window_above_the_size_of_a_mutation_moves(client: Client) -> None:
     @tallystick.step()
     async def say(number: int, state: dict[str, Any]) -> None:
         state["messages"] = [*state["messages"], *chat(1, number, words=800)][-300:]
@@ -168,13 +157,10 @@ def test_a_window_above_the_size_of_a_mutation_moves() -> None:
         await say(300)
         await say(301)
 
-    async def scenario(client: Client) -> None:
-        agent = client.agent("a")
-        await agent.save({"messages": chat(300, words=800)})
-        await agent.run(work)
-        assert (await agent.read()).state == {"messages": chat(300, 2, words=800)}
-
-    simulated(scenario)
+    agent = client.agent("a")
+    await agent.save({"messages": chat(300, words=800)})
+    await agent.run(work)
+    assert (await agent.read()).state == {"messages": chat(300, 2, words=800)}
 
 
 @pytest.mark.long(keep=2)
@@ -191,96 +177,83 @@ def test_a_window_above_the_size_of_a_mutation_moves() -> None:
     ids=["growing", "window", "one text", "bytes", "2 MB", "2 MB and more"],
 )
 @pytest.mark.slow
-def test_large_arguments_are_stored_compactly_and_repeated_exactly(sent: list[JSON]) -> None:
-    async def scenario(client: Client) -> None:
-        service, agent = Service(), client.agent("a")
-        await service.interrupt(agent, sent)
-        assert sum(len(each.mutation.payload_json) for each in await events(agent)) < 100_000
-        assert repr(await service.repeated(client.agent("a"), len(sent) - 1)) == repr(sent[-1])
-
-    simulated(scenario)
+@simulated()
+async def test_large_arguments_are_stored_compactly_and_repeated_exactly(client: Client, sent: list[JSON]) -> None:
+    service, agent = Service(), client.agent("a")
+    await service.interrupt(agent, sent)
+    assert sum(len(each.mutation.payload_json) for each in await events(agent)) < 100_000
+    assert repr(await service.repeated(client.agent("a"), len(sent) - 1)) == repr(sent[-1])
 
 
-def test_a_new_run_continues_the_differences_of_the_last() -> None:
-    async def scenario(client: Client) -> None:
-        service = Service()
+@simulated()
+async def test_a_new_run_continues_the_differences_of_the_last(client: Client) -> None:
+    service = Service()
 
-        async def answer(agent: Agent, turn: int) -> None:
-            await service.reply(turn, chat(20 + turn))
+    async def answer(agent: Agent, turn: int) -> None:
+        await service.reply(turn, chat(20 + turn))
 
-        for turn in range(4):
-            await client.agent("a").run(answer, turn)
-        assert ["difference" in each.payload for each in await events(client.agent("a"))] == [False, True, True, True]
-
-    simulated(scenario)
+    for turn in range(4):
+        await client.agent("a").run(answer, turn)
+    assert ["difference" in each.payload for each in await events(client.agent("a"))] == [False, True, True, True]
 
 
-def test_a_complete_copy_is_never_far_back(monkeypatch: pytest.MonkeyPatch) -> None:
+@simulated()
+async def test_a_complete_copy_is_never_far_back(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorded_arguments, "CHAIN_ENTRIES", 7)
-
-    async def scenario(client: Client) -> None:
-        service, agent = Service(), client.agent("a")
-        await service.interrupt(agent, [chat(20 + turn) for turn in range(4)])
-        assert (await events(agent))[-1].payload["arguments"]["sent"] == chat(23)
-
-    simulated(scenario)
+    service, agent = Service(), client.agent("a")
+    await service.interrupt(agent, [chat(20 + turn) for turn in range(4)])
+    assert (await events(agent))[-1].payload["arguments"]["sent"] == chat(23)
 
 
 @pytest.mark.slow
-def test_the_log_says_so_if_retention_has_removed_the_first_arguments(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(client: Client) -> None:
-        service, agent = Service(), client.agent("a")
-        await service.interrupt(agent, [chat(20), chat(21)])
-        await agent.compact(before=(await events(agent))[0].seq + 1)
-        assert await service.repeated(agent, 1) == "changed"
-        assert "with its present arguments" in caplog.text
-
-    simulated(scenario)
-
-
-def test_a_payload_in_a_difference_is_kept() -> None:
-    async def scenario(client: Client) -> None:
-        service, agent = Service(), client.agent("a")
-        report: Any = await client.payloads.put(b"report")
-        await service.interrupt(agent, [chat(20), [*chat(20), report]])
-        assert "difference" in (await events(agent))[-1].payload
-        assert (await client.payloads.describe(PayloadRef.of(report))).references == 1
-
-    simulated(scenario)
+@simulated()
+async def test_the_log_says_so_if_retention_has_removed_the_first_arguments(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    service, agent = Service(), client.agent("a")
+    await service.interrupt(agent, [chat(20), chat(21)])
+    await agent.compact(before=(await events(agent))[0].seq + 1)
+    assert await service.repeated(agent, 1) == "changed"
+    assert WarningCode.ARGUMENTS_DIFFER in codes_of(caplog.messages)
 
 
-def test_arguments_above_the_limit_are_refused_before_the_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+@simulated()
+async def test_a_payload_in_a_difference_is_kept(client: Client) -> None:
+    service, agent = Service(), client.agent("a")
+    report: Any = await client.payloads.put(b"report")
+    await service.interrupt(agent, [chat(20), [*chat(20), report]])
+    assert "difference" in (await events(agent))[-1].payload
+    assert (await client.payloads.describe(PayloadRef.of(report))).references == 1
+
+
+@simulated()
+async def test_arguments_above_the_limit_are_refused_before_the_effect(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(recorded_arguments, "RESULT_BYTES", 10_000)
-
-    async def scenario(client: Client) -> None:
-        service = Service()
-        with pytest.raises(Invalid, match="the arguments of step 'once::reply:0' have"):
-            await service.interrupt(client.agent("a"), [chat(20)])
-        assert service.got == []
-
-    simulated(scenario)
+    service = Service()
+    with raises_reason(Reason.TOO_LARGE, step="once::reply:0"):
+        await service.interrupt(client.agent("a"), [chat(20)])
+    assert service.got == []
 
 
-def test_neither_a_difference_nor_the_kept_state_has_a_secret() -> None:
+@simulated()
+async def test_neither_a_difference_nor_the_kept_state_has_a_secret(cluster: SimCluster) -> None:
     key = "AKIA" + "Q" * 16
 
     @tallystick.step()
     async def remember(state: dict[str, Any]) -> None:
         state["said"] = f"use {key}"
 
-    async def scenario(cluster: SimCluster) -> None:
-        async with cluster.connect(redact=True) as client:
-            service, agent = Service(), client.agent("a")
+    async with cluster.connect(redact=True) as client:
+        service, agent = Service(), client.agent("a")
 
-            async def work(agent: Agent) -> None:
-                await remember()
-                assert repr((await agent.read()).state) == await note("a")
-                await service.reply(1, chat(20))
-                await service.reply(2, [*chat(20), f"use {key}"])
+        async def work(agent: Agent) -> None:
+            await remember()
+            assert repr((await agent.read()).state) == await note("a")
+            await service.reply(1, chat(20))
+            await service.reply(2, [*chat(20), f"use {key}"])
 
-            await agent.run(work)
-            assert "difference" in (await events(agent))[-1].payload
-            assert key not in repr([entry async for entry in agent.log()])
-
-    with SimCluster(nodes=1, seed=5) as cluster:
-        cluster.run(scenario)
+        await agent.run(work)
+        assert "difference" in (await events(agent))[-1].payload
+        assert key not in repr([entry async for entry in agent.log()])
