@@ -19,24 +19,13 @@ from tallystick_node.storage.state import steps as stored_steps
 from tallystick_node.versions import NEWEST_VERSION, OLDEST_VERSION
 from tests.simulated.harness.lost_answers import lost_answer
 from tests.simulated.workflows.harness import happened, note, simulated
+from tests.simulated.workflows.requests import requests_of
 from tests.support.beside_runs import beside_run
 
 
 @pytest.fixture(autouse=True)
 def _nothing_has_happened():
     happened.clear()
-
-
-def requests_of(client):
-    """Return a list that gets the method of each request that the client sends from now on."""
-    sent, once = [], client._calls.once
-
-    def counted(endpoint, method, request, **options):
-        sent.append(type(request).__name__.removesuffix("Request"))
-        return once(endpoint, method, request, **options)
-
-    client._calls.once = counted
-    return sent
 
 
 async def kinds(agent):

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+from msgspec.structs import replace
+
 import tallystick
-from tests.simulated.workflows.harness import happened, has_status, poll
+from tallystick.runs.call_identity.origin import Origin
+from tests.simulated.workflows.harness import happened, has_status, note, poll
 
 code = SimpleNamespace(body=None)
 
@@ -75,3 +78,28 @@ async def held(client, before, after, agent="a"):
 async def result_of(client, run):
     async with client.worker(changing):
         return await run.result(timeout_s=100)
+
+
+def refused_by(call):
+    async def body(agent):
+        await paying(5)(agent)
+        await agent.receive()
+        try:
+            await call()
+        except tallystick.Invalid:
+            await note("undone")
+            return "refused"
+        return "allowed"
+
+    return body
+
+
+async def first_part(agent):
+    await paying(5)(agent)
+
+
+async def begun_by_earlier_release(client, monkeypatch):
+    cause = Origin.cause.fget
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Origin, "cause", property(lambda origin: cause(replace(origin, arguments=""))))
+        return await waiting(client, first_part)

@@ -128,14 +128,6 @@ async def test_a_run_asks_before_it_uses_the_arguments_of_a_failed_one(cluster, 
     assert await warning_codes(run) == [WarningCode.ARGUMENTS_DIFFER] * answer
 
 
-@simulated()
-async def test_a_run_does_not_ask_about_equal_arguments(cluster, client):
-    async with client.worker(pays):
-        await has_status(await client.agent("a").start(pays, 500), "failed")
-        await has_status(await client.agent("a").start(pays, 500), "done")
-    assert happened == [500, 500]
-
-
 @tallystick.step(name="mail_once", once_per="order", attempts=1)
 async def mail_once(order, text, *, effect_key):
     happened.append(text)
@@ -168,12 +160,18 @@ async def test_a_run_asks_about_its_own_changed_call_only_after_a_retry(cluster,
     assert happened[0] == happened[-1] == f"{text} 0"
 
 
+@pytest.mark.parametrize(
+    ("workflow", "first", "second", "calls"),
+    [(pays, 500, 500, [500, 500]), (mails_once, "refused", "better", ["refused 0", "better 1"])],
+)
 @simulated()
-async def test_a_run_does_not_ask_about_a_call_that_gave_up(cluster, client):
-    async with client.worker(mails_once):
-        await has_status(await client.agent("a").start(mails_once, "refused"), "failed")
-        await has_status(await client.agent("a").start(mails_once, "better"), "done")
-    assert happened == ["refused 0", "better 1"]
+async def test_a_run_does_not_ask_about_equal_arguments_or_a_call_that_gave_up(
+    cluster, client, workflow, first, second, calls
+):
+    async with client.worker(workflow):
+        await has_status(await client.agent("a").start(workflow, first), "failed")
+        await has_status(await client.agent("a").start(workflow, second), "done")
+    assert happened == calls
 
 
 @simulated()

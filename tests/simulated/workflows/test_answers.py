@@ -7,8 +7,8 @@ from datetime import date
 import pytest
 
 import tallystick
-from tallystick import Conflict, Invalid, NotFound, Reason
-from tests.simulated.workflows.harness import has_status, simulated
+from tallystick import Conflict, NotFound, Reason
+from tests.simulated.workflows.harness import has_status, raises_reason, simulated
 
 
 async def only_question(client):
@@ -33,9 +33,8 @@ async def test_an_id_without_a_tag_answers_only_its_first_question(cluster, clie
         await asyncio.gather(first.result(), return_exceptions=True)
         second = await client.agent(later_agent).start(pays_amount, 4000)
         question = await only_question(client)
-        with pytest.raises(Conflict) as refused:
+        with raises_reason(Reason.QUESTION_NEEDS_TAG, Conflict):
             await client.answer("pay", value=True, agent="a" if later_agent == "a" else None)
-        assert refused.value.reason is Reason.QUESTION_NEEDS_TAG
         await client.answer("pay", value=False, **({"tag": question.tag} if later_agent == "a" else {"agent": "b"}))
         assert await second.result() is False
 
@@ -130,8 +129,7 @@ async def test_a_question_without_a_type_refuses_no_as_a_text(cluster, client):
     asking = asyncio.create_task(client.agent("a").ask("Pay?", id="pay", response_schema={}))
     question = await only_question(client)
     for text in ("no", " No ", "n", "False"):
-        with pytest.raises(Invalid) as refused:
+        with raises_reason(Reason.SCHEMA_VIOLATION):
             await client.answer(question, text)
-        assert refused.value.reason is Reason.SCHEMA_VIOLATION
     await client.answer(question, value=False)
     assert await asking is False

@@ -97,27 +97,21 @@ async def test_the_same_holds_inside_a_step(cluster, client, delay_s):
     assert (warnings, len({"ann", "bob"}.intersection(happened))) == (([True], 1) if delay_s else ([], 2))
 
 
-@simulated()
-async def test_other_steps_get_a_warning(cluster, client):
-    def body(_agent):
-        return BY_CHANCE["timers"](Account("ann").balance, Account("bob").balance)
-
-    assert (await swap_warnings(client, body, "done"), happened) == ([True], ["ann", "bob"])
-
-
-@simulated()
-async def test_so_does_a_cleanup(cluster, client):
+async def undo(account):
     def connect():
         raise ConnectionError
 
-    async def undo(name):
-        try:
-            connect()
-        except ConnectionError:
-            await Account(name).charge()
+    try:
+        connect()
+    except ConnectionError:
+        await account.charge()
 
+
+@pytest.mark.parametrize("call", [lambda account: account.balance(), undo], ids=["no effect", "cleanup"])
+@simulated()
+async def test_other_steps_and_cleanups_get_a_warning(cluster, client, call):
     def body(_agent):
-        return BY_CHANCE["timers"](lambda: undo("ann"), lambda: undo("bob"))
+        return BY_CHANCE["timers"](lambda: call(Account("ann")), lambda: call(Account("bob")))
 
     assert (await swap_warnings(client, body, "done"), happened) == ([True], ["ann", "bob"])
 

@@ -175,37 +175,21 @@ async def test_a_retry_warns_about_the_read_of_a_worker_that_has_noted_nothing(c
 
 
 @tallystick.workflow
-async def cleans_up(agent):
+async def cleans_up(agent, is_write):
     try:
         await reserve("hotel")
     finally:
-        await report("cleanup")
+        await (agent.update({"reserved": []}) if is_write else report("cleanup"))
 
 
+@pytest.mark.parametrize(("is_write", "reports"), [(False, 1), (True, 0)])
 @simulated()
-async def test_a_retry_says_that_its_cleanup_came_before_its_work(cluster, client):
+async def test_a_retry_says_that_its_cleanup_came_before_its_work(cluster, client, is_write, reports):
     async with client.worker(cleans_up):
-        await has_status(run := await client.agent("a").start(cleans_up), "failed")
+        await has_status(run := await client.agent("a").start(cleans_up, is_write), "failed")
         assert (await retried(run, "failed")).warnings == ()
         info = await retried(run, "done", "hotel")
-    assert (happened.count("cleanup"), codes_of(info.warnings)) == (1, [WarningCode.RESULT_REUSED])
-
-
-@tallystick.workflow
-async def clears_reservations(agent):
-    try:
-        await reserve("hotel")
-    finally:
-        await agent.update({"reserved": []})
-
-
-@simulated()
-async def test_a_retry_says_that_a_write_of_its_cleanup_came_before_its_effects(cluster, client):
-    async with client.worker(clears_reservations):
-        await has_status(run := await client.agent("a").start(clears_reservations), "failed")
-        assert (await retried(run, "failed")).warnings == ()
-        info = await retried(run, "done", "hotel")
-    assert codes_of(info.warnings) == [WarningCode.RESULT_REUSED]
+    assert (happened.count("cleanup"), codes_of(info.warnings)) == (reports, [WarningCode.RESULT_REUSED])
 
 
 async def search():

@@ -324,21 +324,6 @@ async def test_a_cancel_comes_again_during_a_shielded_or_a_named_step(cluster, c
 
 
 @tallystick.workflow
-async def slow_to_begin(agent):
-    await asyncio.sleep(5)
-    try:
-        await agent.receive()
-    finally:
-        await note("cleaned up")
-
-
-@pytest.mark.slow
-@simulated()
-async def test_a_replay_that_takes_long_reaches_its_wait_before_the_cancel(cluster, client):
-    assert (await cancelled_after(client, 30, slow_to_begin), happened) == ("cancelled", ["cleaned up"])
-
-
-@tallystick.workflow
 async def erratic(agent):
     try:
         if not happened:

@@ -24,6 +24,7 @@ from tests.simulated.workflows.harness import (
     killed_afterwards,
     note,
     poll,
+    raises_reason,
     shown_output,
     simulated,
     waiting_run,
@@ -78,29 +79,25 @@ async def test_one_handle_has_the_result_output_and_usage_of_all_links(cluster, 
     info = await run.info()
     assert (info.continuations, info.usage, info.arguments["args"], info.recoveries) == (2, {"dollars": 3}, [0], 0)
     assert await (await agent.start(count, 2, id="r")).status() == "done"
-    with pytest.raises(Invalid) as refused:
+    with raises_reason(Reason.KEY_REUSED):
         await agent.start(count, 0, pause_s=0, id="r")
-    assert refused.value.reason is Reason.KEY_REUSED
 
 
 @pytest.mark.parametrize("by_name", [False, True])
 @pytest.mark.parametrize("way", ["worker", "run", "continued run"])
-def test_another_workflow_gets_all_keywords(way, by_name):
-    @simulated()
-    async def scenario(cluster, client):
-        agent = client.agent("a")
-        if way != "run":
-            async with client.worker(hand_over):
-                run = await agent.start(hand_over, by_name)
-                await is_in_link(run, 1)
-        if way == "worker":
-            async with client.worker(say):
-                assert await run.result() == HANDED_OVER
-        else:
-            assert await agent.run(hand_over, by_name) == HANDED_OVER
-        assert happened == ["next"] and len([each async for each in client.runs()]) == 1
-
-    scenario()
+@simulated()
+async def test_another_workflow_gets_all_keywords(cluster, client, way, by_name):
+    agent = client.agent("a")
+    if way != "run":
+        async with client.worker(hand_over):
+            run = await agent.start(hand_over, by_name)
+            await is_in_link(run, 1)
+    if way == "worker":
+        async with client.worker(say):
+            assert await run.result() == HANDED_OVER
+    else:
+        assert await agent.run(hand_over, by_name) == HANDED_OVER
+    assert happened == ["next"] and len([each async for each in client.runs()]) == 1
 
 
 @simulated()
@@ -153,15 +150,12 @@ async def test_a_parent_waits_for_the_last_link_and_its_cancel_reaches_the_prese
 @pytest.mark.parametrize(
     ("workflow", "options"), [(count, {"timeout": 25}), (count.with_options(budget={"dollars": 3}), {})]
 )
-def test_the_timeout_and_the_budget_cover_all_links(workflow, options):
-    @simulated()
-    async def scenario(cluster, client):
-        async with client.worker(count):
-            with pytest.raises(RunCancelled):
-                await (await client.agent("a").start(workflow, 9, 10, **options)).result()
-        assert happened == [9, 8, 7]
-
-    scenario()
+@simulated()
+async def test_the_timeout_and_the_budget_cover_all_links(cluster, client, workflow, options):
+    async with client.worker(count):
+        with pytest.raises(RunCancelled):
+            await (await client.agent("a").start(workflow, 9, 10, **options)).result()
+    assert happened == [9, 8, 7]
 
 
 @tallystick.step(name="link-slow")
@@ -335,15 +329,12 @@ async def misuse(agent, how):
 
 
 @pytest.mark.parametrize("how", ["step", "caught", "other agent", "budget", "name", "argument"])
-def test_a_wrong_call_fails_the_run(how):
-    @simulated()
-    async def scenario(cluster, client):
-        async with client.worker(misuse, say):
-            with pytest.raises(Invalid):
-                await (await client.agent("a").start(misuse, how)).result()
-        assert not happened
-
-    scenario()
+@simulated()
+async def test_a_wrong_call_fails_the_run(cluster, client, how):
+    async with client.worker(misuse, say):
+        with pytest.raises(Invalid):
+            await (await client.agent("a").start(misuse, how)).result()
+    assert not happened
 
 
 class Page(BaseModel):
@@ -366,7 +357,8 @@ async def test_arguments_can_be_large_and_have_classes(cluster, client):
 
 
 @pytest.mark.parametrize("fault", ["dies before", "dies after", "repeats", "answers late"])
-def test_each_link_happens_once_whatever_becomes_of_the_write(fault, monkeypatch):
+@simulated()
+async def test_each_link_happens_once_whatever_becomes_of_the_write(cluster, client, fault, monkeypatch):
     write = WorkflowStore.write
 
     async def faulty(store, method, request, key=""):
@@ -378,21 +370,17 @@ def test_each_link_happens_once_whatever_becomes_of_the_write(fault, monkeypatch
                 return answer
         return await write(store, method, request, key)
 
-    @simulated()
-    async def scenario(cluster, client):
-        run = await client.agent("a").start(count, 2, 1.5)
-        async with killed_afterwards(cluster, count):
-            await has_happened("fault")
-            if not fault.startswith("dies"):
-                await run.result()
-                assert not (await run.info()).recoveries
-        async with client.worker(count):
-            assert await run.result() == "end"
-        assert [each for each in happened if each != "fault"] == [2, 1, 0]
-        assert await shown_output(run) == ["link", "step"] * 3
-
     monkeypatch.setattr(WorkflowStore, "write", faulty)
-    scenario()
+    run = await client.agent("a").start(count, 2, 1.5)
+    async with killed_afterwards(cluster, count):
+        await has_happened("fault")
+        if not fault.startswith("dies"):
+            await run.result()
+            assert not (await run.info()).recoveries
+    async with client.worker(count):
+        assert await run.result() == "end"
+    assert [each for each in happened if each != "fault"] == [2, 1, 0]
+    assert await shown_output(run) == ["link", "step"] * 3
 
 
 @pytest.mark.slow

@@ -343,6 +343,13 @@ DECLARED = {
         "pay 7 a, pay 7 b",
         result=["b", "a"],
     ),
+    "identified_by comes for one of two parallel calls": Row(
+        together(does(think, "title"), does(think, "body")),
+        together(does(ASKS_MODEL, "title"), does(ASKS_MODEL, "new body")),
+        [],
+        "think title, think body",
+        result=["title", "body"],
+    ),
     "counted calls": Row(
         pays(counted_pay, "old", 7, 8), pays(counted_pay, "new", 7, 8), [], f"{PAID}, pay 8 old", result=["old", "old"]
     ),
@@ -633,6 +640,12 @@ SPARE = {
             [],
             f"{PAID}, pay 8 old",
         ),
+        "the effect names the same item": (
+            reports(does(pay_by_order, 7, "old"), does(pay_by_order, 7, "new")),
+            None,
+            [(RETRIED, "repeat")],
+            f"{PAID}, pay 7 new",
+        ),
         "a cleanup is not repeated": (guarded(OUTAGE, PAY), None, [], PAID),
         "a cleanup changes": (guarded(OUTAGE, PAY), guarded(OUTAGE, PAY_NEW), [RETRIED], PAID),
         "a cleanup that names its item changes": (
@@ -734,6 +747,7 @@ CANCELLED = {
         run=is_cancelled,
     ),
     "a slow replay without stored calls": same(seq(slow_read, BOOKED), "release", run=is_cancelled),
+    "a timer without stored calls": same(seq(idles(5), BOOKED), "release", run=is_cancelled),
     "a wait in a handler": same(guarded(handled(raises, receives), RELEASE), "release", run=is_cancelled),
     "a step in a handler": same(
         guarded(handled(raises, does(work, 1000)), RELEASE), "release", run=is_killed_and_cancelled

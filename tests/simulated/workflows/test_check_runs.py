@@ -7,8 +7,18 @@ import pytest
 
 import tallystick
 from tallystick import ops
-from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+from tallystick._warnings import WarningCode
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    simulated,
+    warning_codes,
+)
 from tests.simulated.workflows.held_runs import changing, code, deploy, held, pay, paying, payment, result_of, waiting
+from tests.simulated.workflows.versions import together
 
 pytestmark = pytest.mark.slow
 
@@ -61,10 +71,6 @@ async def fails(_agent):
 
 def noting(what):
     return lambda _agent: note(what)
-
-
-def together(*made):
-    return lambda agent: asyncio.gather(*(each(agent) for each in made))
 
 
 PAY = paying(5)
@@ -256,5 +262,4 @@ async def test_the_check_and_the_worker_both_notice_that_an_error_class_has_gone
     assert "billing.DeclinedError" in (await checked(client)).problem
     await client.agent("a").send("go on")
     await result_of(client, run)
-    (warning,) = (await run.info()).warnings
-    assert "billing.DeclinedError" in warning
+    assert await warning_codes(run, about="billing.DeclinedError") == [WarningCode.ERROR_DIFFERS]

@@ -406,16 +406,6 @@ async def marks_start_and_end(agent):
     await agent.edit_context("plan", partial(add_item, "paid"), key="task")
 
 
-@pytest.mark.parametrize("removes", [True, False])
-@simulated(contexts=True)
-async def test_a_run_is_held_before_a_removed_edit_leaves_its_result_to_a_later_one(cluster, client, removes):
-    async with client.worker(marks_start_and_end):
-        await has_status(run := await client.agent("a").start(marks_start_and_end), "waiting")
-        happened.extend(["deploy"] * removes)
-        await client.agent("a").send("continue")
-        await (is_held(run) if removes else run.result(timeout_s=60))
-
-
 @tallystick.workflow
 async def reads_before_and_after(agent):
     await agent.edit_context("plan", partial(add_item, "started"))
@@ -426,10 +416,11 @@ async def reads_before_and_after(agent):
 
 
 @pytest.mark.parametrize("removes", [True, False])
+@pytest.mark.parametrize("workflow", [marks_start_and_end, reads_before_and_after], ids=["edit", "read"])
 @simulated(contexts=True)
-async def test_a_run_is_held_before_a_removed_read_leaves_its_content_to_a_later_one(cluster, client, removes):
-    async with client.worker(reads_before_and_after):
-        await has_status(run := await client.agent("a").start(reads_before_and_after), "waiting")
+async def test_a_run_is_held_before_a_removed_call_leaves_its_result_to_a_later_one(cluster, client, workflow, removes):
+    async with client.worker(workflow):
+        await has_status(run := await client.agent("a").start(workflow), "waiting")
         happened.extend(["deploy"] * removes)
         await client.agent("a").send("continue")
         await (is_held(run) if removes else run.result(timeout_s=60))

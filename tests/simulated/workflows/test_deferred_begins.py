@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 import tallystick
-from tests.simulated.runs.test_one_commit import requests_of
 from tests.simulated.workflows.harness import happened, has_happened, killed_afterwards, note, output_of, simulated
+from tests.simulated.workflows.requests import requests_of
 
 
 @tallystick.workflow

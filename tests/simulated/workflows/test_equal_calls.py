@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 import tallystick
-from tests.simulated.workflows.harness import happened, has_happened, has_status, is_held, simulated
-from tests.simulated.workflows.held_runs import changing, code
+from tests.simulated.workflows.harness import happened, has_happened, has_status, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -41,34 +40,6 @@ async def test_a_later_call_with_the_new_prompt_does_not_attract_the_first(clust
         assert await run.result(timeout_s=60) == ["old 1", "new 2"]
 
 
-def thinking(**options):
-    @tallystick.model_call(**options)
-    async def think(order, prompt):
-        return prompt
-
-    return think
-
-
-@simulated()
-async def test_a_changed_call_does_not_take_the_result_of_a_parallel_one(cluster, client):
-    def version(think, second):
-        async def body(agent):
-            replies = await asyncio.gather(think(7, "title"), think(7, second))
-            await agent.receive()
-            return replies
-
-        return body
-
-    code.body = version(thinking(), "body")
-    async with client.worker(changing):
-        run = await client.agent("a").start(changing)
-        await has_status(run, "waiting")
-        code.body = version(thinking(identified_by="order"), "new body")
-        await client.agent("a").send("go")
-        await client.agent("a").send("go")
-        assert await run.result(timeout_s=60) == ["title", "body"]
-
-
 @tallystick.step(attempts=1)
 async def fetch():
     if "mended" not in happened:
@@ -78,30 +49,6 @@ async def fetch():
 @tallystick.step(identified_by="order")
 async def notify(order, text, *, effect_key):
     happened.append(text)
-
-
-@tallystick.workflow
-async def reporting(agent):
-    try:
-        await fetch()
-    except ConnectionError:
-        await notify(7, "failed")
-        raise
-    await notify(7, "shipped")
-
-
-@simulated()
-async def test_a_retry_does_not_take_the_report_of_its_error_for_another_call(cluster, client):
-    async with client.worker(reporting):
-        run = await client.agent("a").start(reporting)
-        await has_status(run, "failed")
-        happened.append("mended")
-        await run.retry()
-        await is_held(run)
-        assert (await run.info()).divergence.code == "retried_call"
-        await run.resolve("repeat")
-        await run.result(timeout_s=60)
-    assert happened == ["failed", "mended", "shipped"]
 
 
 @tallystick.workflow

@@ -9,8 +9,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import tallystick
-from tallystick import Conflict, GiveUp, Invalid, Reason
-from tests.simulated.workflows.harness import happened, has_happened, note, simulated
+from tallystick import Conflict, GiveUp, Reason
+from tests.simulated.workflows.harness import happened, has_happened, note, raises_reason, simulated
 
 
 @tallystick.step
@@ -197,6 +197,5 @@ async def test_a_known_id_needs_the_same_options(cluster, client, first, second,
     if is_same:
         await start(**second)
     else:
-        with pytest.raises(Invalid) as raised:
+        with raises_reason(Reason.KEY_REUSED):
             await start(**second)
-        assert raised.value.reason is Reason.KEY_REUSED

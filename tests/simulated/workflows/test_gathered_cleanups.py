@@ -19,7 +19,7 @@ from tests.simulated.workflows.harness import (
     simulated,
     warning_codes,
 )
-from tests.simulated.workflows.test_races import answer_after
+from tests.simulated.workflows.racing import answer_after
 
 
 @tallystick.workflow
@@ -95,20 +95,13 @@ async def test_the_cleanup_after_a_timeout_or_a_race_outlasts_its_worker(cluster
         await check_released(run, status)
 
 
+@pytest.mark.parametrize(("cleanup", "named"), [("endless", "10 seconds"), ("error", "LookupError")])
 @simulated()
-async def test_a_task_that_does_not_end_is_left_with_a_warning(cluster, client, monkeypatch):
+async def test_a_task_that_does_not_end_or_fails_leaves_a_warning(cluster, client, monkeypatch, cleanup, named):
     monkeypatch.setattr(failed_cleanups, "CANCELLED_TASKS_S", 10)
     async with client.worker(trip):
-        run = await client.agent("ann").start(trip, "plain", "endless", timeout=1)
-        await has_status(run, "cancelled")
-        assert await warning_codes(run) == [WarningCode.CLEANUP_FAILED]
-
-
-@simulated()
-async def test_an_error_that_gather_drops_leaves_a_warning(cluster, client):
-    async with client.worker(trip):
-        await has_status(run := await client.agent("ann").start(trip, "plain", "error", timeout=1), "cancelled")
-        assert await warning_codes(run, about="LookupError") == [WarningCode.CLEANUP_FAILED]
+        await has_status(run := await client.agent("ann").start(trip, "plain", cleanup, timeout=1), "cancelled")
+        assert await warning_codes(run, about=named) == [WarningCode.CLEANUP_FAILED]
 
 
 @simulated()

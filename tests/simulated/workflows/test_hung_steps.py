@@ -17,7 +17,7 @@ from tests.simulated.workflows.harness import (
     poll,
     simulated,
 )
-from tests.simulated.workflows.test_late_attempts import delay_first
+from tests.simulated.workflows.requests import delay_first
 
 
 async def hang(name="x"):

@@ -5,29 +5,13 @@ from __future__ import annotations
 import pytest
 
 import tallystick
-from tallystick import Unavailable
-from tallystick._connection.calls import AttemptError, Failure
 from tests.simulated.workflows.harness import simulated
+from tests.simulated.workflows.requests import delay_first
 
 
 @tallystick.workflow(max_recoveries=0)
 async def greet(agent):
     return "hello"
-
-
-def delay_first(client, monkeypatch, is_chosen):
-    """Let the first attempt of the first chosen request fail. Return a function that delivers it after all."""
-    once, delayed = client._calls.once, []
-
-    async def attempt(endpoint, method, request, **options):
-        if delayed or not is_chosen(type(request).__name__, request):
-            return await once(endpoint, method, request, **options)
-        await client._calls.ready(endpoint, 5)
-        delayed.extend([method(endpoint), type(request).FromString(request.SerializeToString())])
-        raise AttemptError(Failure(Unavailable("no answer")))
-
-    monkeypatch.setattr(client._calls, "once", attempt)
-    return lambda: delayed[0](delayed[1], timeout=5)
 
 
 @pytest.mark.slow

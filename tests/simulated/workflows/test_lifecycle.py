@@ -190,11 +190,19 @@ async def back_to_first_price(agent):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_behind_the_log", [False, True])
 @simulated()
-async def test_compaction_keeps_an_old_state_that_an_open_run_has_read(cluster, client):
+async def test_compaction_keeps_an_old_state_that_an_open_run_has_read(cluster, client, is_behind_the_log):
     agent = client.agent("prices")
-    for price in range(4):
+    await agent.update({"price": 0})
+    if is_behind_the_log:
+        await agent.checkpoint("first")
+        await agent.pin("first")
+    for price in range(1, 4):
         await agent.update({"price": price})
+    if is_behind_the_log:
+        await agent.compact()
+        await agent.unpin("first")
     async with client.worker(back_to_first_price):
         run = await agent.start(back_to_first_price)
         await has_status(run, "waiting")
@@ -387,25 +395,6 @@ async def test_a_read_fails_at_once_if_a_compaction_overtakes_it(cluster, client
         released.set()
         with pytest.raises(tallystick.Compacted):
             await run.result(timeout_s=10)
-
-
-@pytest.mark.slow
-@simulated()
-async def test_compaction_keeps_a_checkpoint_behind_the_log_that_an_open_run_has_read(cluster, client):
-    agent = client.agent("prices")
-    await agent.update({"price": 0})
-    await agent.checkpoint("first")
-    await agent.pin("first")
-    for price in range(1, 4):
-        await agent.update({"price": price})
-    await agent.compact()
-    await agent.unpin("first")
-    async with client.worker(back_to_first_price):
-        run = await agent.start(back_to_first_price)
-        await has_status(run, "waiting")
-        await agent.compact()
-        await agent.send("go")
-        assert await run.result() == {"price": 0}
 
 
 @tallystick.workflow

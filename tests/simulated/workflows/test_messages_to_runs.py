@@ -7,7 +7,7 @@ import pytest
 import tallystick
 from tallystick import Conflict, NotFound, Reason
 from tests.simulated.cli.test_cli_workflows import says as says
-from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.simulated.workflows.harness import happened, has_status, raises_reason, simulated
 
 
 @tallystick.workflow
@@ -47,9 +47,8 @@ async def test_a_late_or_unread_message_reaches_no_other_run(cluster, client, en
     async with client.worker(replies):
         await asyncio.gather(run.result(), return_exceptions=True)
         await run.send("early", key="early")
-        with pytest.raises(Conflict) as refused:
+        with raises_reason(Reason.RUN_CONFLICT, Conflict):
             await run.send("late")
-        assert refused.value.reason is Reason.RUN_CONFLICT
         assert await (await agent.start(replies)).result() == []
         if ending == "failed":
             await run.retry()

@@ -273,30 +273,6 @@ async def test_a_step_that_has_returned_when_its_group_is_cancelled_keeps_its_re
     assert sorted(happened) == [*range(30)]
 
 
-async def book(agent):
-    await note("reserved")
-    try:
-        await withdraw()
-    except ConnectionError:
-        await note("released")
-        raise
-
-
-@simulated()
-async def test_a_retry_mentions_an_undo_without_a_key(cluster, client, caplog):
-    booking = tallystick.workflow(book)
-    async with client.worker(booking):
-        await (await failed_and_retried(client, booking)).result(timeout_s=600)
-    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about="note")
-
-
-@simulated()
-async def test_a_plain_run_mentions_an_undo_without_a_key(cluster, client, caplog):
-    with suppress(ConnectionError):
-        await client.agent("a").run(book)
-    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about="note")
-
-
 @tallystick.workflow
 async def serves_tickets(agent):
     async def model(ticket):

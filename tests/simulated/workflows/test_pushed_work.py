@@ -15,7 +15,7 @@ from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.services.applier import EntryApplier
 from tallystick_node.services.pushed_work import ANNOUNCED_S, COLLECT_S
 from tests.simulated.workflows.harness import happened, has_happened, note, simulated
-from tests.simulated.workflows.test_late_attempts import delay_first
+from tests.simulated.workflows.requests import delay_first
 
 
 @tallystick.workflow

@@ -9,7 +9,7 @@ import pytest
 import tallystick
 from tallystick.testing import eventually
 from tests.simulated.workflows.harness import happened, has_status, killed_afterwards, simulated
-from tests.simulated.workflows.test_races import answer_after, charge, charged, racing, started, stop_at
+from tests.simulated.workflows.racing import answer_after, charge, charged, racing, started, stop_at
 
 
 async def reserving(wait):

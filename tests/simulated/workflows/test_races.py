@@ -10,8 +10,6 @@ import pytest
 
 import tallystick
 from tallystick._warnings import WarningCode
-from tallystick.runs.log import AgentLog
-from tallystick.runs.serialization.arguments_and_results import to_json
 from tallystick.workflows.waits import Waits
 from tests.simulated.workflows.harness import (
     codes_of,
@@ -24,8 +22,7 @@ from tests.simulated.workflows.harness import (
     simulated,
     warning_codes,
 )
-
-PROGRAM = {}
+from tests.simulated.workflows.racing import PROGRAM, answer_after, charge, charged, racing, started, stop_at
 
 
 @pytest.fixture(autouse=True)
@@ -33,39 +30,6 @@ def _replays_give_no_warning(caplog):
     yield
     loggers = ("tallystick.runs.pitfalls", "tallystick.runs.changes.divergence", "asyncio")
     assert [each.message for each in caplog.get_records("call") if each.name in loggers] == []
-
-
-@tallystick.workflow
-async def racing(agent):
-    PROGRAM["executions"] += 1
-    result = to_json(await PROGRAM["function"](agent))
-    await note(["result", result])
-    await agent.sleep(10, key="replay")
-    await charge("last")
-    return result
-
-
-@tallystick.step
-async def answer_after(value, seconds):
-    await asyncio.sleep(seconds)
-    return value
-
-
-@tallystick.step
-async def charge(what, seconds=0, *, effect_key):
-    if (what, effect_key) not in happened:
-        happened.append((what, effect_key))
-    await asyncio.sleep(seconds)
-    return effect_key
-
-
-def charged():
-    return [each[0] for each in happened if isinstance(each, tuple)]
-
-
-async def started(client, function):
-    PROGRAM.update(function=function, executions=0)
-    return await client.agent("a").start(racing)
 
 
 async def result_of(run):
@@ -263,25 +227,6 @@ async def races_in_a_step(agent):
 
 
 BOOKED = ["book a", "book b", "book d", "undo b", "undo d"]
-
-
-def stop_at(monkeypatch, point):
-    """Let an execution stand still before or after one of its writes."""
-    step, passed = AgentLog.step, []
-
-    async def pass_point():
-        passed.append(None)
-        if len(passed) > point and "killed" not in happened:
-            happened.append("stopped")
-            await asyncio.Event().wait()
-
-    async def stopping(*args, **options):
-        await pass_point()
-        result = await step(*args, **options)
-        await pass_point()
-        return result
-
-    monkeypatch.setattr(AgentLog, "step", stopping)
 
 
 @pytest.mark.long(keep=2)

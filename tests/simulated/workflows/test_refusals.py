@@ -3,15 +3,21 @@
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 import tallystick
 from tallystick import Invalid
-from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.scope import CURRENT
-from tests.simulated.workflows.harness import happened, note, simulated
-from tests.simulated.workflows.held_runs import code, deploy, paying, result_of, waiting
+from tests.simulated.workflows.harness import happened, simulated
+from tests.simulated.workflows.held_runs import (
+    begun_by_earlier_release,
+    code,
+    deploy,
+    first_part,
+    refused_by,
+    result_of,
+    waiting,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -33,33 +39,8 @@ async def in_a_step():
     await raised()
 
 
-def refused_by(call):
-    async def body(agent):
-        await paying(5)(agent)
-        await agent.receive()
-        try:
-            await call()
-        except Invalid:
-            await note("undone")
-            return "refused"
-        return "allowed"
-
-    return body
-
-
-async def first_part(agent):
-    await paying(5)(agent)
-
-
 async def nothing():
     pass
-
-
-async def begun_by_earlier_release(client, monkeypatch):
-    cause = Origin.cause.fget
-    with monkeypatch.context() as earlier:
-        earlier.setattr(Origin, "cause", property(lambda origin: cause(replace(origin, arguments=""))))
-        return await waiting(client, first_part)
 
 
 @pytest.mark.parametrize("call", [awaited, raised, in_a_task, in_a_step])

@@ -254,4 +254,5 @@ async def test_retry_warns_if_a_step_finished_while_the_final_error_was_handled(
         run = await client.agent("a").start(book_trip, cleanup)
         await has_status(run, "failed")
     await run.retry()
-    assert (WarningCode.STEPS_UNDONE in codes_of(caplog.messages)) == (cleanup != "handled")
+    warned = codes_of(caplog.messages, about={"no key": "note", "handled": ""}.get(cleanup, "book_part"))
+    assert (WarningCode.STEPS_UNDONE in warned) == (cleanup != "handled")

@@ -338,26 +338,6 @@ async def test_a_worker_keeps_to_its_concurrency_and_prefix(cluster, client):
     assert await runs[3].status() == "queued"
 
 
-@simulated()
-async def test_a_new_version_of_the_code_continues_the_runs_of_the_old_one(cluster, client):
-    @tallystick.workflow(name="job")
-    async def old(agent):
-        await note("kept")
-        await agent.receive()
-
-    @tallystick.workflow(name="job")
-    async def new(agent):
-        return [await note("kept"), await agent.receive(), await note("added")]
-
-    async with client.worker(old):
-        run = await client.agent("a").start("job")
-        await has_status(run, "waiting")
-    await client.agent("a").send("go")
-    async with client.worker(new):
-        assert await run.result() == ["kept", "go", "added"]
-    assert happened == ["kept", "added"]
-
-
 @pytest.mark.slow
 @simulated()
 async def test_run_continues_an_unended_run_and_retries_a_failed_one(cluster, client):
@@ -401,9 +381,8 @@ async def test_an_ended_run_is_kept_with_its_payloads_for_a_time(cluster, client
     await asyncio.sleep(3000)
     assert (await run.result()).number == 2
     await asyncio.sleep(900)
-    with pytest.raises(NotFound) as missing:
+    with raises_reason(Reason.RUN_NOT_FOUND, NotFound):
         await run.status()
-    assert missing.value.reason is Reason.RUN_NOT_FOUND
     assert [each async for each in client.payloads.list()] == []
 
 

@@ -159,18 +159,19 @@ async def test_a_retry_warns_of_an_undo_inside_a_cancelled_step(cluster, client,
     )
 
 
+@pytest.mark.parametrize("step", [book, note], ids=["with a key", "without a key"])
 @simulated()
-async def test_a_plain_run_warns_of_an_undo_when_it_fails(cluster, client, caplog):
+async def test_a_plain_run_warns_of_an_undo_when_it_fails(cluster, client, caplog, step):
     async def trip(_agent):
-        await book("booked")
+        await step("booked")
         try:
             await fetch("early")
         finally:
-            await book("released")
+            await step("released")
 
     with pytest.raises(ConnectionError):
         await client.agent("a").run(trip)
-    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages)
+    assert WarningCode.STEPS_UNDONE in codes_of(caplog.messages, about=step.__name__)
 
 
 async def book_for_a_while():

@@ -17,7 +17,7 @@ from tallystick_node.versions import Since
 from tests.simulated.cli import test_cli_workflows
 from tests.simulated.cli.test_cli_workflows import records
 from tests.simulated.harness.removal import tables_with, verify_all
-from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, raises_reason, simulated
 
 pytestmark = pytest.mark.slow
 says = test_cli_workflows.says
@@ -149,9 +149,8 @@ async def test_nodes_refuse_bad_options_and_a_known_id_with_others(cluster, clie
     for _ in range(2):
         await agent.start(ticket.with_options(tags=ACME), id="r")
     for other in (ticket, ticket.with_options(tags=ACME, priority=1), ticket.with_options(tags={"a": "b"})):
-        with pytest.raises(Invalid) as refused:
+        with raises_reason(Reason.KEY_REUSED):
             await agent.start(other, id="r")
-        assert refused.value.reason is Reason.KEY_REUSED
 
 
 @simulated()
@@ -160,9 +159,8 @@ async def test_older_nodes_drop_neither_the_options_nor_the_filter(cluster, clie
     monkeypatch.setattr(Replica, "version", Since.ALWAYS)
     async with cluster.connect(timeout_s=1) as hasty:
         for options in ({"tags": ACME}, {"priority": 1}):
-            with pytest.raises(Unavailable) as refused:
+            with raises_reason(Reason.BEHIND, Unavailable):
                 await hasty.agent("b").start(ticket.with_options(**options))
-            assert refused.value.reason is Reason.BEHIND
     start = api.WorkflowServicer._start
 
     def start_as_before(servicer, request, *others):
@@ -170,9 +168,8 @@ async def test_older_nodes_drop_neither_the_options_nor_the_filter(cluster, clie
         return start(servicer, request, *others)
 
     monkeypatch.setattr(api.WorkflowServicer, "_start", start_as_before)
-    with pytest.raises(Unavailable) as refused:
+    with raises_reason(Reason.BEHIND, Unavailable):
         await client.agent("b").start(ticket.with_options(priority=1))
-    assert refused.value.reason is Reason.BEHIND
     whole = api.RunFilter
     monkeypatch.setattr(api, "RunFilter", lambda *fields: whole(*fields)._replace(tags=()))
     assert await listed(client, tags=ACME) == {}

@@ -19,7 +19,7 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.trials import case as cases
 from tallystick_node.cli.errors import CliError
 from tests.simulated.harness.schemas import BY_NUMBER, begin
-from tests.simulated.workflows.harness import codes_of, has_status, simulated
+from tests.simulated.workflows.harness import codes_of, has_status, raises_reason, simulated
 from tests.support.complaint import check_complaint, evaluated
 
 pytestmark = pytest.mark.slow
@@ -560,9 +560,8 @@ async def test_a_file_that_is_no_whole_export_is_refused(cluster, client, tmp_pa
     assert (await replay_run(ticket, path)).status == "done"
     monkeypatch.setattr(cases, "EXPORT_BYTES", 100)
     for attempt in (replay_run(ticket, path), run.export(path), run.fork(agent="t")):
-        with pytest.raises(Invalid) as refused:
+        with raises_reason(Reason.TOO_LARGE):
             await attempt
-        assert refused.value.reason is Reason.TOO_LARGE
 
 
 @tallystick.model_call

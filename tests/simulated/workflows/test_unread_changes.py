@@ -8,8 +8,7 @@ import pytest
 
 import tallystick
 from tests.simulated.workflows.harness import has_status, simulated
-from tests.simulated.workflows.held_runs import deploy
-from tests.simulated.workflows.test_refusals import begun_by_earlier_release, refused_by
+from tests.simulated.workflows.held_runs import begun_by_earlier_release, deploy, refused_by
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,8 @@ from tallystick.integrations._adapter.loop import Loop
 from tallystick.integrations._adapter.options import ONE_ATTEMPT
 from tallystick.runs.unrecorded import REQUESTS
 from tallystick.v1 import access_pb2, branch_pb2, context_pb2, erasure_pb2, retention_pb2, state_pb2, team_pb2
-from tests.simulated.workflows.harness import simulated
-from tests.simulated.workflows.held_runs import deploy
-from tests.simulated.workflows.test_refusals import begun_by_earlier_release, refused_by
+from tests.simulated.workflows.harness import raises_reason, simulated
+from tests.simulated.workflows.held_runs import begun_by_earlier_release, deploy, refused_by
 
 ADD = ops.increment("/sum", 10)
 
@@ -185,9 +184,8 @@ async def test_a_named_step_outside_a_run_refuses_a_decorated_one_before_it_begi
     async def keyed(effect_key):
         return bool(effect_key)
 
-    with pytest.raises(tallystick.Invalid) as raised:
+    with raises_reason(Reason.OUTSIDE_RUN):
         await client.agent("ann").step("pay", keyed)
-    assert raised.value.reason is Reason.OUTSIDE_RUN
     assert await client.agent("ann").step("pay", keyed.plain) is True
 
 

@@ -216,9 +216,8 @@ async def test_a_shape_identifies_no_message_and_is_never_left_out(cluster, clie
     for key, messages in enumerate([forms, forms[::-1]]):
         for message in messages:
             await client.agent("a").send(message, key=key)
-    with pytest.raises(tallystick.Invalid) as raised:
+    with raises_reason(tallystick.Reason.TOO_LARGE):
         await client.agent("a").send(Change(name="x" * (512 * 1024 - 50)))
-    assert raised.value.reason is tallystick.Reason.TOO_LARGE
 
 
 @dataclass

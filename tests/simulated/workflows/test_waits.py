@@ -323,9 +323,8 @@ async def caller(agent, *names):
 @simulated()
 async def test_a_wait_that_would_close_a_circle_is_refused(cluster, client, names):
     async with client.worker(caller):
-        with pytest.raises(Conflict) as refused:
+        with raises_reason(Reason.RUN_CIRCLE, Conflict):
             await (await client.agent("a").start(caller, *names)).result(timeout_s=60)
-    assert refused.value.reason is Reason.RUN_CIRCLE
 
 
 @tallystick.workflow
