@@ -88,6 +88,7 @@ async def in_run(client: Client, name: str, mark: Mark) -> None:
     await client.agent(name).run(fails, ttl_s=TTL_S)
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("times", [1, 4])
 @pytest.mark.parametrize("use", [in_lease, in_timeout_and_group, in_run])

@@ -419,6 +419,7 @@ def test_a_call_that_wait_for_has_cut_off_times_out_again_without_being_made(wor
     assert world.effects == ["asked", "fallback"]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("killed_in", [None, 7])
 def test_the_wait_for_a_cut_does_not_let_the_stored_calls_of_another_task_time_out(world, killed_in):
     @step
@@ -809,6 +810,7 @@ def test_an_edit_does_not_repeat_an_effect_that_is_made_whatever_done_says(world
     assert world.effects == ["ann", "ann", ("ann", None), "bob", "bob", ("bob", None)]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_skipped", [False, True])
 def test_a_question_that_lost_a_race_leaves_no_answer_to_the_next_one_after_done(world, is_skipped):
     async def ship(agent):

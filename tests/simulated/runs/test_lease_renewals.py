@@ -144,7 +144,7 @@ async def test_renewals_without_a_majority_end_the_leases_in_time_and_not_before
 ) -> None:
     async with AsyncExitStack() as stack:
         short = await hold(stack, client, 3)
-        long = await stack.enter_async_context(client.agent("long").lease(ttl_s=10 * TTL_S))
+        long = await stack.enter_async_context(client.agent("long").lease(ttl_s=5 * TTL_S))
         await cluster.sleep(TTL_S)
         for node_id in cluster.node_ids[1:]:
             cluster.kill(node_id)
@@ -153,7 +153,7 @@ async def test_renewals_without_a_majority_end_the_leases_in_time_and_not_before
         await cluster.sleep(TTL_S)
         assert all(lease.is_lost for lease in short)
         await cluster.start(*cluster.node_ids[1:])
-        await cluster.sleep(10 * TTL_S)
+        await cluster.sleep(5 * TTL_S)
         assert long.is_held
         with pytest.raises(StaleOwner):
             await short[0].renew()

@@ -108,6 +108,7 @@ async def test_a_long_step_is_shown_while_it_runs_and_all_keep_their_times(clust
     assert durations == pytest.approx([0.05, 0.08, 5], abs=0.015)
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seconds", [0.099, 0.1, 0.1001, 0.101, 0.105])
 @simulated(nodes=3)
@@ -262,6 +263,8 @@ async def test_a_quick_step_is_one_command_and_its_retry_gets_the_first_answer(
     ]
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("iterations", [0, 1, 2, 5])
 @simulated()
 async def test_a_step_that_has_returned_is_stored_although_its_run_is_cancelled(cluster, client, iterations):

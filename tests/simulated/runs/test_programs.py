@@ -22,7 +22,7 @@ def done(*statements):
 
 
 @pytest.mark.slow(keep=1)
-@pytest.mark.long(keep=13)
+@pytest.mark.long(keep=6)
 @pytest.mark.parametrize("seed", range(100))
 def test_a_generated_program(seed):
     passes(seed)

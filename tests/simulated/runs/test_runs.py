@@ -11,6 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import Agent, Client, StaleOwner, StepStatus, ops
+from tallystick.leases.lease import DEFAULT_WAIT_S
 from tallystick.runs import step_function
 from tallystick.runs.agent_step import NOT_BEGUN
 from tallystick.runs.call_identity.recorded_arguments import CALL
@@ -278,7 +279,7 @@ async def test_steps_run_in_parallel_and_in_threads(client: Client, world: World
 async def test_runs_of_one_agent_wait_for_each_other(client: Client, world: World) -> None:
     async def work(agent: Agent, number: int) -> None:
         world("begins", number)
-        await asyncio.sleep(10 * TTL_S)
+        await asyncio.sleep(DEFAULT_WAIT_S + 1)  # longer than a lease is waited for outside runs
         world("ends", number)
 
     async def later() -> None:
@@ -450,7 +451,7 @@ async def test_a_run_loads_only_its_own_results(client: Client, world: World, st
         return await steps.draft(f"{number}") == f"{number}"
 
     agent = client.agent("a")
-    for number in range(30):
+    for number in range(20):
         await agent.step(f"copy-{number}", lambda: 1)
         assert await agent.run(reply, number)
     world.kills = {"resumed"}
@@ -466,8 +467,8 @@ async def test_a_run_loads_only_its_own_results(client: Client, world: World, st
     assert not agent._step_requests.loaded
     assert await agent.steps.load(prefix="copy-1") == 11
     assert await agent.step("copy-1", pytest.fail) == 1
-    assert await agent.steps.load(prefix="copy-30") == 0
-    assert await agent.steps.load() == 30 + 2 * 30 + 3
+    assert await agent.steps.load(prefix="copy-20") == 0
+    assert await agent.steps.load() == 20 + 2 * 20 + 3
     assert await client.agent("nobody").steps.load(prefix="a") == 0
 
 

@@ -69,13 +69,16 @@ async def killed_afterwards(cluster, *workflows, **options):
         await client.close()
 
 
-async def poll(look, *, within_s, what):
-    """Like `eventually`, but with growing pauses, since a minute of frequent requests takes seconds of real time."""
+async def poll(look, *, within_s, what, growth=0.1):
+    """Like `eventually`, but with growing pauses, since a minute of frequent requests takes seconds of real time.
+
+    A pause is the share `growth` of the time so far, so a state that is shorter than that can be missed.
+    """
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
 
     async def look_or_pause():
-        return await look() or await asyncio.sleep((now_s() - began_s) / 10)
+        return await look() or await asyncio.sleep((now_s() - began_s) * growth)
 
     return await eventually(look_or_pause, within_s=within_s, what=what)
 

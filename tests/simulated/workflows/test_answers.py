@@ -22,6 +22,7 @@ async def pays_amount(agent, amount):
     return await agent.ask(f"Pay {amount}?", id="pay")
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("later_agent", ["a", "b"])
 @pytest.mark.parametrize("end", ["answered", "cancelled", "forced"])
 @pytest.mark.slow(keep=1)
@@ -54,6 +55,7 @@ async def instalments(agent, shape):
 durable_instalments = tallystick.workflow(instalments, name="durable-instalments")
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("function", [instalments, durable_instalments], ids=["plain", "workflow"])
 @pytest.mark.parametrize("shape", ["loop", "steps", "parallel"])
 @pytest.mark.slow(keep=1)
@@ -83,6 +85,7 @@ async def timed_items(agent, wait, own_id):
 durable_timed_items = tallystick.workflow(timed_items, name="durable-timed-items")
 
 
+@pytest.mark.long(keep=5)
 @pytest.mark.parametrize("is_next_open", [False, True])
 @pytest.mark.parametrize(("wait", "own_id"), [("timeout", None), ("timeout", "pay"), ("race", None), ("plain", "pay")])
 @pytest.mark.slow(keep=1)

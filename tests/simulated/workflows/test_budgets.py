@@ -46,7 +46,7 @@ async def spender(agent, dollars=1, calls=200, fails=False):
         raise ValueError
 
 
-@tallystick.workflow(budget={"dollars": 10})
+@tallystick.workflow(budget={"dollars": 3})
 async def spending_team(agent):
     await agent.results([await agent.client.agent(f"m/{n}").start(spender, 0.1) for n in range(8)])
 
@@ -81,12 +81,12 @@ def blocking_spender(agent):
 async def test_a_team_stops_with_at_most_one_more_step_for_each_child(cluster, client):
     async with cluster.connect() as other, other.worker(spender, concurrency=4), client.worker(spending_team, spender):
         run = await client.agent("lead").start(spending_team)
-        with pytest.raises(tallystick.RunCancelled, match="its budget of 10 dollars ran out"):
+        with pytest.raises(tallystick.RunCancelled, match="its budget of 3 dollars ran out"):
             await run.result()
         await cluster.sleep(2)
-    assert 100 <= happened.count("paid") <= 108
+    assert 30 <= happened.count("paid") <= 38
     assert happened.count("cleanup") == 8
-    assert {each.detail async for each in client.runs(prefix="m/")} == {"an ancestor's budget of 10 dollars ran out"}
+    assert {each.detail async for each in client.runs(prefix="m/")} == {"an ancestor's budget of 3 dollars ran out"}
 
 
 @simulated()

@@ -204,6 +204,7 @@ async def continue_plain_run(client, body):
     assert happened == ["ann", "bob"]
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("shape", BY_CHANCE)
 @simulated()
 async def test_a_plain_run_warns_when_it_is_continued(cluster, client, caplog, shape):

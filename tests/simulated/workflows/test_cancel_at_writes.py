@@ -35,6 +35,8 @@ async def use(agent, how):
     await note("too late")
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("how", ["edit", "write", "parallel"])
 @pytest.mark.parametrize("ttl_s", [1, 60], ids=["in a replay", "on the same worker"])
 @simulated(contexts=True)

@@ -83,6 +83,8 @@ async def test_one_handle_has_the_result_output_and_usage_of_all_links(cluster, 
         await agent.start(count, 0, pause_s=0, id="r")
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("by_name", [False, True])
 @pytest.mark.parametrize("way", ["worker", "run", "continued run"])
 @simulated()
@@ -147,6 +149,7 @@ async def test_a_parent_waits_for_the_last_link_and_its_cancel_reaches_the_prese
         await has_status(child, "cancelled")
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("workflow", "options"), [(count, {"timeout": 25}), (count.with_options(budget={"dollars": 3}), {})]
 )
@@ -192,6 +195,7 @@ async def before_tidy(agent, how):
 CLEANED_UP = ["cleanup", "cleanup ends"]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("how", "expected"),
     [
@@ -328,6 +332,7 @@ async def misuse(agent, how):
             await agent.continue_as(say, object())
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("how", ["step", "caught", "other agent", "budget", "name", "argument"])
 @simulated()
 async def test_a_wrong_call_fails_the_run(cluster, client, how):
@@ -356,6 +361,7 @@ async def test_arguments_can_be_large_and_have_classes(cluster, client):
             assert await (await client.agent("a").start(carry, Page(text=""), id="r")).result() == 1_000_000
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("fault", ["dies before", "dies after", "repeats", "answers late"])
 @simulated()
 async def test_each_link_happens_once_whatever_becomes_of_the_write(cluster, client, fault, monkeypatch):

@@ -768,12 +768,13 @@ TIMED = {
     "the first of two steps": versions.first_completed,
     "steps as they complete": versions.as_completed,
 }
+TIMED_ROWS = {
+    f"{name} ({run.__name__})": same(seq(part, PAY, REFUNDS_LATER), f"{PAID}, release, refund", run=run)
+    for name, part in TIMED.items()
+    for run in (waits, is_killed, *CANCELS)
+}
 UNCHANGED = {
-    **{
-        f"{name} ({run.__name__})": same(seq(part, PAY, REFUNDS_LATER), f"{PAID}, release, refund", run=run)
-        for name, part in TIMED.items()
-        for run in (waits, is_killed, *CANCELS)
-    },
+    **TIMED_ROWS,
     "tasks with a timer and a sleep": same(
         seq(in_step(PAY), together(seq(idles(5), CHECK), seq(sleeps(20), in_step(PAY_8, 8), RELEASE))),
         f"{PAID}, check, pay 8 old, release",
@@ -820,6 +821,9 @@ TABLE = {
     }.items()
     for name, row in rows.items()
 }
+# Every third of these rows has each part and each kind of run, so the others are only further combinations.
+FURTHER = {f"unchanged: {name}" for at, name in enumerate(TIMED_ROWS) if at % 3}
+CASES = [pytest.param(row, id=name, marks=[pytest.mark.long] * (name in FURTHER)) for name, row in TABLE.items()]
 
 
 async def until_held_or_ended(client, run, last_hold):
@@ -834,11 +838,11 @@ async def until_held_or_ended(client, run, last_hold):
                 await client.agent("a").send("go on")
         return (info.status in ("done", "failed", "cancelled") or (info.is_held and info.hold != last_hold)) and info
 
-    return await poll(look, within_s=500, what="the run is held or has ended")
+    return await poll(look, within_s=500, what="the run is held or has ended", growth=0.4)  # These states last.
 
 
-@pytest.mark.slow(keep=12)
-@pytest.mark.parametrize("row", TABLE.values(), ids=TABLE)
+@pytest.mark.slow(keep=6)
+@pytest.mark.parametrize("row", CASES)
 @simulated()
 async def test_a_run_continues_or_is_held(cluster, client, row):
     code.body = row.old

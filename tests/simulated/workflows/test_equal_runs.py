@@ -112,6 +112,7 @@ async def trip(_agent, way):
     return "done"
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("way", "is_written", "expected"),
     [
@@ -172,6 +173,7 @@ async def test_a_plain_run_is_not_continued_for_another_class(cluster, client):
 LATER = datetime(2100, 1, 1, tzinfo=UTC)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("first", "second", "is_same"),
     [

@@ -141,6 +141,7 @@ async def takes(agent, text: str = "", discounted: Discounted | None = None, amo
     return text
 
 
+@pytest.mark.long(keep=5)
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [

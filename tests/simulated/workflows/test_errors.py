@@ -129,6 +129,7 @@ async def pay_with_own_classes(agent, is_in_group):
     return is_payment_error
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_in_group", [False, True])
 @simulated()
 async def test_concurrent_runs_catch_replayed_errors_of_the_classes_that_each_defines(cluster, client, is_in_group):

@@ -72,6 +72,8 @@ async def check_released(run, status):
     assert (happened.count("released"), (await run.info()).warnings) == (1, ())
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("cleanup", ["step", "sleep", "child"])
 @pytest.mark.parametrize(("shape", "status"), [("plain", "cancelled"), ("group", "cancelled"), ("caught", "done")])
 @simulated()
@@ -83,6 +85,8 @@ async def test_a_cancel_lets_each_task_clean_up(cluster, client, shape, status, 
         await check_released(run, status)
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("end", ["none", "stop", "kill"])
 @pytest.mark.parametrize(("shape", "limit_s", "status"), [("plain", 1, "cancelled"), ("loser", None, "done")])
 @simulated()

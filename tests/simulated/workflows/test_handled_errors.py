@@ -95,6 +95,7 @@ async def pays(agent, way):
     await agent.receive()
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize(
     ("way", "kind"),
     [
@@ -131,6 +132,7 @@ async def test_a_retry_after_a_rollback_keeps_the_answer_that_has_replaced_a_cal
     assert happened == ["refused"]
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("kind", ["own", "wrapped", "unhandled"])
 @pytest.mark.parametrize("is_in_step", [False, True])
 @simulated()
@@ -191,6 +193,7 @@ async def ships_together(agent, pause_s, is_in_block):
     await notify()
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("is_in_block", [False, True])
 @pytest.mark.parametrize("pause_s", [None, 0, 0.3])
 @simulated()

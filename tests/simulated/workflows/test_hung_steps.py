@@ -148,6 +148,7 @@ async def fails_once(agent, has_key):
     return await (once if has_key else once_without_key)(1)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("has_key", [False, True])
 @simulated()
 async def test_a_retry_asks_before_it_repeats_a_step_with_once_per_and_no_key(cluster, client, has_key):

@@ -146,6 +146,7 @@ async def call_one(_agent, key):
 calls_one = tallystick.workflow(call_one)
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("function", [calls_one, call_one])
 @pytest.mark.parametrize("problem", DISGUISED)
 @simulated()

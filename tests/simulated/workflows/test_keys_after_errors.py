@@ -108,6 +108,7 @@ def one_by_one(step, orders, pause_s=3600):
     return body
 
 
+@pytest.mark.long(keep=6)
 @pytest.mark.parametrize("pause_s", [0, 3600])
 @pytest.mark.parametrize("step", [charge, reads_key, in_step, reads_key_in_step, catches])
 @simulated()

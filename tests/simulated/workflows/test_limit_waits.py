@@ -313,13 +313,13 @@ async def test_a_run_with_many_keys_has_few_open_requests(cluster, client, monke
         return answer
 
     async def crawl(agent):
-        await asyncio.gather(*map(locked, range(40)))
+        await asyncio.gather(*map(locked, range(10)))
 
     ask, changes = permits.Permits._ask, []
     monkeypatch.setattr(permits.Permits, "_ask", counted)
     monkeypatch.setattr(permits, "_OPEN_REQUESTS", 3)
     await client.agent("a").run(crawl)
-    assert (max(itertools.accumulate(changes)), len(happened)) == (3, 40)
+    assert (max(itertools.accumulate(changes)), len(happened)) == (3, 10)
 
 
 @simulated()

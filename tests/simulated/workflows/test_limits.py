@@ -333,6 +333,7 @@ async def enclosing(agent, depth, pause_s):
         await descending.function(agent, depth, pause_s)
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize(("depth", "pause_s"), [(0, 0), (1, 0), (1, 10), (2, 0), (2, 10)])
 @simulated()
 async def test_a_call_under_all_permits_is_refused(cluster, client, depth, pause_s):

@@ -313,6 +313,7 @@ LIST = write(ops.add("/balance", [0, 0]))
 FINISH_FIRST = [LIST, write(ops.set("/balance/0", 1)), write(ops.delete("/balance/0"))]
 
 
+@pytest.mark.long(keep=20)
 @pytest.mark.parametrize("target", ["a", "other"])
 @pytest.mark.parametrize(
     ("first", "second", "balance"),

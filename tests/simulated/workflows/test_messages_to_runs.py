@@ -36,6 +36,7 @@ async def test_each_run_gets_its_own_messages_in_order_with_those_of_the_agent(c
         assert (await first.result(), await second.result()) == ([1, 2, 3], [0])
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("ending", ["unread", "cancelled", "failed"])
 @simulated()
 async def test_a_late_or_unread_message_reaches_no_other_run(cluster, client, ending):

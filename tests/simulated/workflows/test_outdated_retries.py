@@ -63,6 +63,7 @@ async def refund(agent, way="identified"):
     await withdraw()
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("way", ["identified", "inside", "once"])
 @pytest.mark.parametrize(("has_happened", "paid"), [(False, 40), (True, 4000)])
 @simulated()
@@ -167,6 +168,7 @@ async def payout(agent, way):
     await agent.sleep(60)
 
 
+@pytest.mark.long(keep=5)
 @pytest.mark.parametrize("way", ["read", "once", "inside", "step"])
 @pytest.mark.parametrize("goes_on", [False, True])
 @simulated()

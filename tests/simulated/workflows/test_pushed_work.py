@@ -126,6 +126,8 @@ async def test_a_run_that_never_reaches_its_worker_goes_to_another_without_a_rec
     assert (happened, info.recoveries, info.worker) == (["first", "a"], 0, worker.holder)
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=5)
 @pytest.mark.parametrize("together", [1, 3])
 @pytest.mark.parametrize(
     ("then", "status", "effects"),
@@ -164,6 +166,7 @@ async def test_a_cancel_that_overtakes_the_answer_to_the_start_ends_the_run(clus
         assert (info.status, info.started, info.worker) == ("cancelled", None, "")
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(("workflow", "after_s"), [(pushed_along, 5), (never_pushed, 5), (never_pushed, COLLECT_S / 2)])
 @simulated(nodes=3)
 async def test_a_run_begins_although_its_node_dies_after_the_start(cluster, client, may_claim, workflow, after_s):
@@ -177,6 +180,8 @@ async def test_a_run_begins_although_its_node_dies_after_the_start(cluster, clie
     assert (happened, (await run.info()).recoveries) == (["first", "a"], 0)
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("late_s", [COLLECT_S * each for each in (0.8, 1, 1.1, 1.2, 2)])
 @simulated()
 async def test_a_worker_that_comes_late_executes_the_run_once(cluster, client, may_claim, late_s):

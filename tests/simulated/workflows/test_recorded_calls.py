@@ -161,6 +161,7 @@ async def test_a_request_has_no_secrets_headers_or_clients(cluster, client, monk
         }
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_workers_client", [True, False])
 @simulated()
 async def test_no_request_is_stored_once_personal_data_is_unsealed(cluster, client, tmp_path, is_workers_client):
@@ -186,6 +187,7 @@ async def large(agent, texts, size_bytes):
     return [await answer(messages), await answer([*messages, "thanks"]), await answer(["hello"])]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(("texts", "size_bytes", "is_cut"), [(1, 500_000, True), (200, 2500, False)])
 @simulated()
 async def test_a_request_that_is_too_large_is_cut_or_left_out(cluster, client, texts, size_bytes, is_cut):
@@ -224,6 +226,7 @@ async def test_a_request_that_cannot_be_recorded_fails_no_call(cluster, client, 
     assert (call.status, call.request) == ("done", None) and call.request_problem
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("loss", ["deletion", "retention", "age"])
 @simulated()
 async def test_a_request_is_no_addition_to_one_that_is_gone_or_old(cluster, client, monkeypatch, loss):

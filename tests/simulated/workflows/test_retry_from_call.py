@@ -109,6 +109,7 @@ async def test_a_call_can_be_made_again_twice(cluster, client):
             await run.retry(from_call=2)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("own_id", [None, "refund"])
 @simulated()
 async def test_later_questions_are_asked_again(cluster, client, own_id):
@@ -129,6 +130,7 @@ async def test_later_questions_are_asked_again(cluster, client, own_id):
         assert await run.result() == [True, "good", False]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("step", "decision", "result"),
     [
@@ -166,6 +168,7 @@ async def research():
     return answer
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("name", ["research", "decide"])
 @simulated()
 async def test_the_steps_around_and_inside_it_keep_their_effects(cluster, client, name):

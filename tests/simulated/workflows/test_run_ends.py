@@ -128,6 +128,7 @@ async def borrowing(agent):
     await limited("other", 1)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("shape", ["plain", "task", "nested", "inner gather", "named", "race"])
 @simulated()
 async def test_the_sibling_of_a_failed_step_is_counted_and_not_repeated(cluster, client, shape):

@@ -79,6 +79,7 @@ async def cancel_in_cleanup(client, cleanup, *, fails):
     assert "released" not in happened
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize("cleanup", CLEANUPS)
 @simulated()
 async def test_the_worker_logs_a_cancel_in_the_cleanup_of_an_error(cluster, client, caplog, cleanup):

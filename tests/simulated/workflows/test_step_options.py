@@ -18,6 +18,7 @@ class ProviderError(Exception):
         self.status_code = status_code
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("error", "options", "attempts"),
     [
@@ -54,6 +55,7 @@ async def with_key(*, effect_key):
     await without_key()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("function", "options", "attempts"),
     [

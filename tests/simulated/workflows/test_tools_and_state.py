@@ -56,6 +56,7 @@ async def shop(agent, how, *, at_once):
     return [each for each in refusals if each]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize("how", [save, update, update_own_key, append])
 @simulated()
@@ -86,6 +87,7 @@ async def saves_after_step(agent, how, waits):
     await agent.sleep(60)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize(
     ("how", "after"), [("guests", {"refunds": ["bob"], "guests": ["eve"]}), ("refunds", {"refunds": ["bob", "eve"]})]

@@ -77,6 +77,7 @@ async def stored(client):
         return ledgers, [each.name async for each in client.agent("ledger").branches()], plan.to_json().get("sum")
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(("function", "where"), [(writing, "run"), (writing, "tool"), (write, "run")])
 @simulated(contexts=True)
 async def test_a_write_outside_steps_is_refused_and_changes_nothing(cluster, client, function, where):
@@ -87,6 +88,8 @@ async def test_a_write_outside_steps_is_refused_and_changes_nothing(cluster, cli
     assert await stored(client) == before
 
 
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=5)
 @pytest.mark.parametrize("function", [writing, write])
 @pytest.mark.parametrize("what", ["append", "transaction", "stream", "edit"])
 @simulated(contexts=True)
@@ -124,6 +127,7 @@ async def hold(agent, what, in_step, folder):
     return True
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("function", "in_step", "allowed"),
     [

@@ -36,6 +36,7 @@ async def test_the_numbers_of_an_object_are_counted(cluster, client, kind):
     assert await usage_of(client, kind(**REPORTED)) == {"tokens": 12, "details.read": 3, "dollars": 0.5}
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("reported", "tokens"),
     [

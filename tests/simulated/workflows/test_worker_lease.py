@@ -82,6 +82,7 @@ async def test_a_starved_worker_keeps_its_runs(cluster, client, monkeypatch):
         assert await recoveries(runs) == [0] * 60
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_upgraded", [True, False], ids=["one command", "during an upgrade"])
 @simulated()
 async def test_a_lease_that_is_ended_by_force_stops_only_its_run(cluster, client, monkeypatch, caplog, is_upgraded):

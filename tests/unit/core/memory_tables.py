@@ -1,4 +1,7 @@
-"""Core's tables in dicts, for tests that need no disk."""
+"""Core's tables in dicts: the model with which `tests/property/` compares the database.
+
+They find each answer by a plain search, where the database has indexes, caches and buffers.
+"""
 
 from __future__ import annotations
 
