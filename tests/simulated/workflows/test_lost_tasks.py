@@ -29,8 +29,8 @@ async def counted(task):
     return task
 
 
-async def bot(task, key=None, label="model/bot"):
-    with open_loop("bot", key, task=asyncio.current_task(), prompt=task) as loop:
+async def bot(task, key=None, label="model/bot", prompt=None):
+    with open_loop("bot", key, task=asyncio.current_task(), prompt=prompt or task) as loop:
         return await loop.call(label, 1, lambda: asyncio.sleep(0, task), ONE_ATTEMPT, is_tool=label == "tool/pay")
 
 
@@ -38,11 +38,12 @@ BY_ORDER = {
     "step": lambda agent, task: counted(task),
     "question": lambda agent, task: agent.ask("Title?", as_type=str),
     "message": lambda agent, task: agent.receive(),
-    "loop": lambda agent, task: bot(task),
+    "loop": lambda agent, task: bot(task, prompt="Do the next task."),
 }
 EQUAL = {"fee": lambda agent, task: pay(1, "fee"), "id": lambda agent, task: agent.random_id()}
 BY_TASK = {
     "argument": lambda agent, task: think(task),
+    "prompt": lambda agent, task: bot(task),
     "key": lambda agent, task: bot(task, key=task),
     "tool": lambda agent, task: bot(task, task, "tool/pay"),
     "question with id": lambda agent, task: agent.ask("Title?", as_type=str, id=task),
