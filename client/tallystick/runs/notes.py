@@ -10,13 +10,11 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from functools import cached_property
 from typing import Any, Final, cast
 
 from msgspec import Struct
 
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, with_code
 from tallystick.runs.call_identity.identity import NOTE, call_name, call_parts
@@ -273,28 +271,3 @@ class Notes:
             note.was_sent = True
             await self._log.step(note.name, returning(note.value), repeats=True, cause=note.cause, may_defer=True)
             self.unwritten.pop(note, None)
-
-
-class NoteList:
-    """Distinct values that belong together. Each has its own note, so a write doesn't repeat the earlier ones."""
-
-    def __init__(self, notes: Notes, identity: JSON) -> None:
-        self._notes, self._identity = notes, identity
-
-    def values(self) -> list[list[str]]:
-        """Return the values of all attempts, the oldest first."""
-        return [each.value["item"] for each in self._notes.numbered(BEGUN, self._id)]
-
-    def add(self, *value: str) -> bool:
-        """Add a value unless the list has it, and return whether it was new. Call this on the run's event loop."""
-        if is_new := [*value] not in (values := self.values()):
-            self._notes.add(BEGUN, digest_of([self._id, len(values)]), {"item": [*value]})
-        return is_new
-
-    def withdraw(self) -> None:
-        """Empty the list."""
-        self._notes.withdraw(self._notes.numbered(BEGUN, self._id))
-
-    @cached_property
-    def _id(self) -> str:
-        return digest_of(self._identity)

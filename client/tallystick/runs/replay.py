@@ -837,12 +837,6 @@ class Replay:
         about = {**call.record, "digest": call.digest, "count": call.count}
         return self.notes.add(kind, call.key, about | value, self.cause)
 
-    def was_retried_after(self, refusal: JSON) -> bool:
-        """Note a refusal, and return whether the run has been retried since it first occurred."""
-        key = digest_of(refusal)
-        note = self.notes.get(BEGUN, key) or self.notes.add(BEGUN, key, {"retries": self.retries})
-        return bool(note.value["retries"] != self.retries)
-
     # Steps that take their key from `current_run()`
 
     def reads_key(self, label: str) -> bool:

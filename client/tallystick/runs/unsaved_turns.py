@@ -43,10 +43,6 @@ class UnsavedTurn:
         former = [each for each in self._notes.of_kind(DIVERGED) if each.value.get("call") in kept] if kept else []
         self._notes.withdraw_warnings([*own, *former])
 
-    def first_note(self) -> Note | None:
-        """Return the note of the turn's first tool call, unless the turn has finished or was saved."""
-        return next(iter(self._own()), None)
-
     def warnings(self) -> list[str]:
         """Return the warning that is due if the turn gets no further, if any."""
         return turn_warnings(each.value for each in self._own())

@@ -160,11 +160,6 @@ def here() -> Moment | None:
     return Moment(lane, next(_ticks), lane.waited) if (lane := LANE.get()) else None
 
 
-def are_parallel(one: Moment, other: Moment) -> bool:
-    """Return whether two moments belong to lanes that have run beside each other."""
-    return _parallel_ways(one, other) is not None
-
-
 def may_swap(one: Moment, other: Moment) -> bool:
     """Return whether two moments could come in the other order in another execution."""
     if (ways := _parallel_ways(one, other)) is None:

@@ -166,11 +166,6 @@ def _warn(call: Call, warning: str) -> None:
         notes.add_warning(key, warning, code=WarningCode.CLEANUP_SKIPPED)
 
 
-def warn_of_early_loss(call: Call) -> None:
-    """Warn that changed code has lost a race at this call, and never came back to where the run had waited."""
-    _warn_of_cut(call, f"at a new call of {_shown(call)}, before its replay had come as far as the run had been")
-
-
 def warn_of_unused_answer(notes: Notes, name: str) -> None:
     """Warn that a loser has done nothing with the answer to the call with this name."""
     warning = (
