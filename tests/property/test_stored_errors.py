@@ -9,13 +9,14 @@ from types import SimpleNamespace
 
 import pydantic
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import tallystick
 from tallystick._model.json import decode, encode
 from tallystick.runs.errors.stored_errors import VALUE_BYTES, rebuilt_error, stored_error
 from tallystick.secrets.redaction import Redaction
+from tests.property.examples import share_of
 
 pytestmark = pytest.mark.slow
 
@@ -163,6 +164,7 @@ def assert_printable(error):
     assert "a note" in "".join(traceback.format_exception(error))
 
 
+@settings(max_examples=share_of(100))
 @given(errors)
 def test_an_error_comes_back_alike_also_after_a_parent_has_stored_it_again(error):
     rebuilt = again(error)
@@ -171,6 +173,7 @@ def test_an_error_comes_back_alike_also_after_a_parent_has_stored_it_again(error
     assert_alike(again(rebuilt), error)
 
 
+@settings(max_examples=share_of(100))
 @given(errors)
 def test_an_error_is_readable_without_its_secrets_and_its_classes(error):
     text = Redaction(kinds=True).json(encode(stored_error(error)))
