@@ -34,14 +34,15 @@ async def test_a_run_is_started_once_and_awaited(http, client):
 
 async def test_runs_are_tagged_and_listed_with_their_values(http, client, rules, monkeypatch):
     await start(http, "other", "Bob", tags={"customer": "other"})
-    for name in ("Ann", "x" * 2000):
-        await start(http, name[:3], name, tags={"customer": "acme"}, priority=2)
+    large = ["x" * 1000] * 300  # It fills a page, and the workflow emits only 300 events for it.
+    for run_id, name in (("Ann", "Ann"), ("xxx", large)):
+        await start(http, run_id, name, tags={"customer": "acme"}, priority=2)
     async with client.worker(greet):
         await http.get("agents/a/runs/xxx?wait_s=60")
     monkeypatch.setattr(limits, "BODY_BYTES", 1000)
     first = (await http.get("runs?tag=customer=acme&values=true")).json()
     (run,) = (await http.get(f"runs?tag=customer=acme&values=true&cursor={first['next_cursor']}")).json()["items"]
-    assert [len(each["arguments"]["args"][0]) for each in first["items"]] == [2000]
+    assert [each["arguments"]["args"][0] for each in first["items"]] == [large]
     assert (run["tags"], run["priority"], run["result"]) == ({"customer": "acme"}, 2, "Hello, Ann")
     for wrong in ({"tags": {"a": ""}}, {"tags": ["a"]}, {"priority": 101}):
         assert refusal(await start(http, "wrong", **wrong)) == (400, "INVALID_REQUEST")
