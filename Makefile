@@ -10,7 +10,7 @@ DEMO_STAMP := $(VENV)/.installed-for-demo
 # Two installations into one environment must not overlap.
 .NOTPARALLEL:
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released lint format proto docs check-generated counts bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-operations test-transports test-under-load test-long test-console test-console-quick test-http bench-http console-picture test-integrations test-adapters-together test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released lint format proto docs check-generated counts bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -52,8 +52,13 @@ endif
 test-all: setup   ## the quick and the slow tests
 	$(BIN)/python -m pytest
 
-test-slow: setup   ## what `test-all` has beyond `test`
-	$(BIN)/python -m pytest -m 'slow and not long'
+# The simulation and the unit tests cover these subjects too, so their real clusters can wait for the full run.
+OPERATIONS := $(addprefix tests/cluster/,access contexts encryption faults kit operations)
+test-slow: setup   ## what `test-all` has beyond `test` and `test-operations`
+	$(BIN)/python -m pytest -m 'slow and not long' $(addprefix --ignore=,$(OPERATIONS))
+
+test-operations: setup   ## real clusters with access rules, contexts, encryption, faults and changes of members
+	$(BIN)/python -m pytest -m 'slow and not long' $(OPERATIONS)
 
 # All other tests with real nodes run only on the default transports (tests/plugins/transports.py).
 ON_STREAM_TRANSPORT := smoke/test_failover.py access/test_access_guard.py agents/test_bad_input.py agents/test_reads.py \
