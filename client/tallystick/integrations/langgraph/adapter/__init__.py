@@ -1,1 +1,1 @@
-"""`run_graph`: a turn of a graph in a workflow. Begin with `run_graph.py`, then read `tasks.py` and `journal.py`."""
+"""`run_graph`: a turn of a graph in a workflow. Read `run_graph.py`, `lifecycle.py`, `tasks.py` and `journal.py`."""

@@ -1,4 +1,4 @@
-"""The state of one task, tool call or model call under `run_graph`. `tasks.py` keeps it up to date."""
+"""The state of one task, tool call or model call of a graph. `lifecycle.py` and `tasks.py` keep it up to date."""
 
 from __future__ import annotations
 

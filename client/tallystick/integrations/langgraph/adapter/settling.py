@@ -22,7 +22,7 @@ from tallystick.workflows.suspension import Wait, only_waits
 class Settling:
     """Holds back the error of a task or tool.
 
-    It reads the tables that `GraphTasks` keeps up to date and describes. Any thread may change them meanwhile.
+    It reads the tables that `PartLifecycle` keeps up to date and describes. Any thread may change them meanwhile.
     """
 
     def __init__(
