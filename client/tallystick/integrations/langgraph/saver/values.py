@@ -22,6 +22,8 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.event_hooks import SerdeEvent, register_serde_event_listener
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
+from tallystick._connection import tls
+from tallystick._model import divergence
 from tallystick.agents import timeline
 from tallystick.errors import Invalid
 from tallystick.integrations._stores.langgraph_format import ZLIB_DICTIONARY
@@ -42,7 +44,9 @@ _WINDOW_BITS: Final = -12
 # A stored value names the module of its class, and these modules have moved since 0.2.0.
 sys.modules.update(
     {
+        "tallystick._rpc.tls": tls,
         "tallystick.agents.timeline_values": timeline,
+        "tallystick.runs.changes.divergence": divergence,
         "tallystick.runs.question": questions,
         "tallystick.steps.steps": steps,
         "tallystick.steps.values": step_values,
