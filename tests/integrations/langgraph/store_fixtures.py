@@ -6,7 +6,7 @@ import pytest
 
 import tallystick.sync
 from tallystick.integrations.langgraph import TallystickStore
-from tallystick.integrations.langgraph.store import records as store_records
+from tallystick.integrations.langgraph.store import records
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     moved = Clock()
-    monkeypatch.setattr(store_records, "time", moved)
+    monkeypatch.setattr(records, "time", moved)
     return moved
 
 

@@ -7,7 +7,7 @@ from langgraph.store.base import PutOp
 
 from tallystick._connection.calls import Calls
 from tallystick.integrations.langgraph import TallystickStore
-from tallystick.integrations.langgraph.store import listings as store_listings
+from tallystick.integrations.langgraph.store import listings
 from tests.cluster.harness.access import AccessCluster, grant
 from tests.integrations.langgraph import store_fixtures
 from tests.integrations.langgraph.store_fixtures import keys
@@ -45,7 +45,7 @@ def test_paging_through_a_namespace_transfers_each_value_once(store, make_store,
 
 
 def test_searches_see_each_change_of_another_program_with_any_cache(make_store, monkeypatch):
-    monkeypatch.setattr(store_listings, "_PART_BYTES", 8000)
+    monkeypatch.setattr(listings, "_PART_BYTES", 8000)
     writer, chance, wanted = make_store(), random.Random(1), {str(n): 0 for n in range(30)}
     readers = [make_store(), make_store(cache_bytes=0), make_store(cache_bytes=31_000)]
     writer.batch(PutOp(FILES, key, {"n": 0}) for key in wanted)

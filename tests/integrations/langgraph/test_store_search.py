@@ -10,7 +10,7 @@ from langgraph.store.base import PutOp
 from langgraph.store.memory import InMemoryStore
 
 from tallystick import Invalid, ops
-from tallystick.integrations.langgraph.store import listings as store_listings
+from tallystick.integrations.langgraph.store import listings
 from tallystick.integrations.langgraph.store.records import name_of, now_us
 from tests.integrations.langgraph import store_fixtures
 from tests.integrations.langgraph.store_fixtures import keys
@@ -39,7 +39,7 @@ def scores(store, query="tea", **options):
 @pytest.mark.parametrize("cache_bytes", [0, 2**20])
 @pytest.mark.parametrize("fields", [None, ["title", "tags[*]"]])
 def test_results_and_scores_are_those_of_langgraph_s_store(make_store, monkeypatch, fields, cache_bytes):
-    monkeypatch.setattr(store_listings, "_PART_BYTES", 8000)
+    monkeypatch.setattr(listings, "_PART_BYTES", 8000)
     ours, theirs = (
         make_store(index=index(fields=fields), cache_bytes=cache_bytes),
         InMemoryStore(index=index(fields=fields)),

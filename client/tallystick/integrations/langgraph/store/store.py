@@ -35,7 +35,7 @@ from tallystick._model.secret import Secret
 from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.integrations._stores.connection import Connected, Connection, Done, Store
-from tallystick.integrations.langgraph.store import writes as store_writes
+from tallystick.integrations.langgraph.store import writes
 from tallystick.integrations.langgraph.store.listings import CACHE_BYTES, Listings
 from tallystick.integrations.langgraph.store.reads import Reader
 from tallystick.integrations.langgraph.store.records import PREFIX_CHARS, Vectors
@@ -132,11 +132,11 @@ class TallystickStore(Connected, BaseStore):
 
     def sweep_ttl(self) -> int:
         """Delete the expired items, and return their number. Several programs may sweep at once."""
-        return self._connection.run(lambda client: store_writes.sweep(client, self._prefix))
+        return self._connection.run(lambda client: writes.sweep(client, self._prefix))
 
     async def asweep_ttl(self) -> int:
         """Do the same as `sweep_ttl`."""
-        return await self._connection.call(lambda client: store_writes.sweep(client, self._prefix))
+        return await self._connection.call(lambda client: writes.sweep(client, self._prefix))
 
     def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> Done:
         """Sweep on a thread, until `stop_ttl_sweeper` or until the store is closed. Does nothing if one runs.
@@ -185,10 +185,10 @@ class TallystickStore(Connected, BaseStore):
                 if isinstance(answer, BaseException):
                     raise answer
                 results[index] = answer
-        await store_writes.refresh(client, list(reader.to_refresh.values()))
+        await writes.refresh(client, list(reader.to_refresh.values()))
         by_id = {(tuple(op.namespace), op.key): op for op in ops if isinstance(op, PutOp)}
         puts = [Put(op, embedded.items.get(id_, Vectors()), times.get(id_)) for id_, op in by_id.items()]
-        await store_writes.write(client, self._prefix, puts)
+        await writes.write(client, self._prefix, puts)
         return results
 
     def close(self) -> Done:
@@ -275,8 +275,8 @@ def _check_item(op: GetOp | PutOp) -> None:
         value: object = op.value
         if value is not None and not isinstance(value, Mapping):
             raise ValueError(f"a value must be a dict, not {type(value).__name__}")
-        if op.ttl is not None and not abs(op.ttl) <= store_writes.TTL_MAX_MINUTES:
-            raise ValueError(f"a ttl has at most {store_writes.TTL_MAX_MINUTES} minutes, not {op.ttl}; None has no end")
+        if op.ttl is not None and not abs(op.ttl) <= writes.TTL_MAX_MINUTES:
+            raise ValueError(f"a ttl has at most {writes.TTL_MAX_MINUTES} minutes, not {op.ttl}; None has no end")
 
 
 def _check_listing(op: SearchOp | ListNamespacesOp) -> None:
