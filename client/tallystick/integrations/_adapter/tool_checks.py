@@ -14,6 +14,7 @@ from tallystick.integrations._adapter.moved_keys import check_first_key, check_o
 from tallystick.integrations._adapter.tool_variables import ToolVariables, check_skipped_tool
 from tallystick.runs.call_identity.identity import ASK, EVENT_WAITS
 from tallystick.runs.current import CURRENT
+from tallystick.runs.limits.limit_block import AROUND
 from tallystick.runs.refusals import refusal as new_refusal
 from tallystick.runs.scope import Action, Scope
 from tallystick.runs.step_clock import StepClock
@@ -104,3 +105,13 @@ async def call_checked(
     if refusal:  # The tool or its framework has caught it.
         raise refusal
     return result
+
+
+async def end_failed_tool(tool: Scope) -> None:
+    """End a tool whose error or timeout its framework gives to the model, so that its step succeeds.
+
+    It leaves its key to the next equal call, and keeps its permit while its threads work, as a failed step would.
+    """
+    tool.run.replay.keys.tool_has_failed(tool)
+    if (around := AROUND.get()) and around[-1].name == tool.inside:
+        await around[-1].owner.wait_for_threads()

@@ -40,14 +40,18 @@ from tallystick.errors import Invalid
 from tallystick.integrations._adapter.agent_context import checked_callback
 from tallystick.integrations._adapter.cut_calls import PartialUsage, unfinished_stream
 from tallystick.integrations._adapter.errors import check_own_reply, refusal_in
-from tallystick.integrations._adapter.failed_tools import end_failed_tool
 from tallystick.integrations._adapter.hidden_results import HiddenResults
 from tallystick.integrations._adapter.loop import DECLINED, NO_RESULT, REFUSED, UNRELEASED, Loop
 from tallystick.integrations._adapter.made_defaults import check_defaults, with_first_defaults
 from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.integrations._adapter.reply_text import ReplyText
 from tallystick.integrations._adapter.subagent_usage import tally, tallying
-from tallystick.integrations._adapter.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
+from tallystick.integrations._adapter.tool_checks import (
+    HOOK_WARNING,
+    check_replayed_tool,
+    checked_tool,
+    end_failed_tool,
+)
 from tallystick.integrations.openai_agents._cut_replies import session_items, without_text
 from tallystick.integrations.openai_agents._input_verdicts import InputVerdicts
 from tallystick.integrations.openai_agents._prices import check_listed, listed_dollars

@@ -40,14 +40,18 @@ from tallystick._model.json import JSON
 from tallystick._warnings import WarningCode
 from tallystick.integrations._adapter.ends import is_cut_for_good
 from tallystick.integrations._adapter.errors import check_own_reply, is_outage, unsupported
-from tallystick.integrations._adapter.failed_tools import end_failed_tool
 from tallystick.integrations._adapter.late_results import ToolThreads, as_job
 from tallystick.integrations._adapter.loop import REFUSED, UNRELEASED, Loop, with_inherited
 from tallystick.integrations._adapter.made_defaults import check_unknown_defaults
 from tallystick.integrations._adapter.options import LoopOptions
 from tallystick.integrations._adapter.requests import described
 from tallystick.integrations._adapter.subagent_usage import tally, tallying
-from tallystick.integrations._adapter.tool_checks import HOOK_WARNING, check_replayed_tool, checked_tool
+from tallystick.integrations._adapter.tool_checks import (
+    HOOK_WARNING,
+    check_replayed_tool,
+    checked_tool,
+    end_failed_tool,
+)
 from tallystick.integrations.pydantic_ai._agent_run import (
     RUNNING,
     AgentRun,

@@ -47,9 +47,9 @@ from tallystick.integrations.pydantic_ai._inserted_turns import (
     OtherTurnError,
     durable_replies,
     save_inserted,
+    save_late,
     skip_if_saved,
 )
-from tallystick.integrations.pydantic_ai._late_turns import save_late
 from tallystick.integrations.pydantic_ai._unsaved import IN_TURNS, ON_SAVE, warning_if_unsaved, withdraw_finished
 from tallystick.runs.call_identity.identity import call_digest
 from tallystick.runs.scope import CURRENT, Scope, outside_runs
