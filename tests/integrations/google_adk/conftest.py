@@ -6,7 +6,9 @@ import tallystick
 
 with warnings.catch_warnings():
     warnings.filterwarnings("ignore", "BaseAgentConfig is deprecated", DeprecationWarning)  # older versions use it
+    warnings.filterwarnings("ignore", "The opentelemetry._logs module is deprecated", DeprecationWarning)
     from google.adk.agents import LlmAgent, ParallelAgent  # noqa: F401
+    from google.adk.telemetry import tracing  # noqa: F401 - a runner would import it during a test
 
     from tallystick.integrations.google_adk import TallystickSessionService
 

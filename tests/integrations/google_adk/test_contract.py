@@ -9,7 +9,7 @@ from google.adk.errors.already_exists_error import AlreadyExistsError
 from google.adk.errors.session_not_found_error import SessionNotFoundError
 from google.adk.events import Event, EventActions
 from google.adk.events.event_actions import EventCompaction
-from google.adk.sessions import BaseSessionService, Session
+from google.adk.sessions import BaseSessionService, Session, base_session_service
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai import types
 from pydantic import BaseModel
@@ -117,7 +117,9 @@ async def test_a_partial_event_is_not_stored(sessions):
     assert (session.events, session.state) == ([], {})
 
 
-async def test_all_fields_of_an_event_come_back(sessions):
+async def test_all_fields_of_an_event_come_back(sessions, service):
+    # Unlike ADK's other services, that for SQLite never moves the time of a session back.
+    timestamp = 1_700_000_000.123456 if sessions is service else 4_000_000_000.123456
     session = await create(sessions)
     call = types.Part.from_function_call(name="add", args={"b": None, "a": [1.0, 2]})
     call.thought_signature = b"\xfb\xff\x00"
@@ -145,7 +147,7 @@ async def test_all_fields_of_an_event_come_back(sessions):
         input_transcription=types.Transcription(text="in", finished=True),
         custom_metadata={"key": "value"},
         output={"total": 3},
-        timestamp=1_700_000_000.123456,
+        timestamp=timestamp,
     )
     await sessions.append_event(session, full)
     assert await get(sessions) == session
@@ -236,3 +238,24 @@ async def test_an_append_does_not_create_a_session(sessions):
         with pytest.raises(SessionNotFoundError):
             await sessions.append_event(session, event())
     assert await get(sessions) is None
+
+
+@pytest.mark.skipif(not hasattr(BaseSessionService, "list_sessions_advanced"), reason="pages came with ADK 2.18")
+async def test_pages_begin_with_the_newest_session(sessions):
+    async def page(user=None, **config):
+        config = base_session_service.ListSessionsConfig(**config)
+        found = await sessions.list_sessions_advanced(app_name="shop", user_id=user, config=config)
+        return "".join(each.id for each in found.sessions), found.next_page_token
+
+    assert await page(page_size=1) == ("", None)
+    for user, name in [("ann", "a"), ("ann", "b"), ("ann", "c"), ("bob", "d")]:
+        await create(sessions, name, user=user)
+    assert await page() == await page(page_size=4) == ("dcba", None)
+    assert await page("ann", page_size=3) == ("cba", None)
+    first, token = await page(page_size=2)
+    await create(sessions, "e")
+    await delete(sessions, "c")
+    assert (first, await page(page_token=token)) == ("dc", ("ba", None))
+    for user, wrong in [("ann", token), (None, "nonsense"), (None, "W10=")]:
+        with pytest.raises(ValueError, match="token"):
+            await page(user, page_token=wrong)

@@ -6,7 +6,7 @@ Example:
 
 from tallystick.integrations._versions import requires
 
-with requires("google-adk", {"google-adk": ("2.7.0", "2.17.1")}):
+with requires("google-adk", {"google-adk": ("2.7.0", "2.18.0")}):
     from tallystick.integrations.google_adk._service import TallystickSessionService
 
 __all__ = ["TallystickSessionService"]

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+import base64
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from google.adk.events import Event
@@ -18,6 +21,12 @@ from tallystick.integrations._stores.connection import Connected, Connection, St
 from tallystick.integrations._stores.values import unpack
 from tallystick.integrations.google_adk import _sessions
 from tallystick.integrations.google_adk._sessions import Names, SessionKey, Version
+
+if TYPE_CHECKING:
+    from google.adk.sessions.base_session_service import ListSessionsConfig  # New in ADK 2.18.
+
+_PAGE_SIZE: Final = 20
+"""ADK's size for a page that is asked for only by its token."""
 
 
 class TallystickSessionService(Connected, BaseSessionService):
@@ -84,6 +93,26 @@ class TallystickSessionService(Connected, BaseSessionService):
             lambda client: _sessions.list_sessions(client, self._names, app_name, user_id)
         )
         return ListSessionsResponse(sessions=found)
+
+    async def list_sessions_advanced(
+        self, *, app_name: str, user_id: str | None = None, config: ListSessionsConfig | None = None
+    ) -> ListSessionsResponse:
+        """Return the same sessions, but last updated first. Each page costs as much as the whole list.
+
+        Args:
+            config: selects a page. Without a `page_size` or a `page_token`, all sessions are returned.
+
+        Raises:
+            ValueError: the token isn't from this service, or is from a list with another `user_id`.
+        """
+        token, size = (config.page_token, config.page_size) if config else (None, None)
+        before = _read_token(token, user_id) if token else None
+        found = (await self.list_sessions(app_name=app_name, user_id=user_id)).sessions[::-1]
+        if before:
+            found, size = [each for each in found if _sessions.position(each) < before], size or _PAGE_SIZE
+        page = found[:size]
+        next_token = _page_token(page[-1], user_id) if len(page) < len(found) else None
+        return ListSessionsResponse(sessions=page, next_page_token=next_token)
 
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
         """Delete a session with its events, if it exists. The state of its app and its user stays."""
@@ -158,3 +187,16 @@ class TallystickSessionService(Connected, BaseSessionService):
 
 def _key(app_name: str, user_id: str, session_id: str) -> SessionKey:
     return SessionKey(app_name, user_id, session_id.strip())
+
+
+def _page_token(last: Session, user_id: str | None) -> str:
+    return base64.urlsafe_b64encode(json.dumps([user_id, *_sessions.position(last)]).encode()).decode()
+
+
+def _read_token(token: str, user_id: str | None) -> tuple[float, str, str]:
+    """Return the position of the last session on the page before."""
+    with suppress(ValueError):
+        match json.loads(base64.urlsafe_b64decode(token)):
+            case [listed_user, float() | int() as updated, str(user), str(session_id)] if listed_user == user_id:
+                return updated, user, session_id
+    raise ValueError("page_token must be the next_page_token of a list with the same user_id")

@@ -218,7 +218,12 @@ async def list_sessions(client: Client, names: Names, app_name: str, user_id: st
         users = {names.user(app_name, user_id): await agent_state(client, names.user(app_name, user_id))}
     for session in sessions:
         session.state.update(copy.deepcopy(app | users.get(names.user(app_name, session.user_id), {})))
-    return sorted(sessions, key=lambda session: (session.last_update_time, session.user_id, session.id))
+    return sorted(sessions, key=position)
+
+
+def position(session: Session) -> tuple[float, str, str]:
+    """Return what ADK sorts sessions by."""
+    return session.last_update_time, session.user_id, session.id
 
 
 async def shared_state(client: Client, names: Names, key: SessionKey) -> dict[str, Any]:
