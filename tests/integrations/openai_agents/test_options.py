@@ -275,6 +275,10 @@ def outcome(result, options):
         "checks": [each.output for each in (*result.input_guardrail_results, *result.output_guardrail_results)],
         "session": getattr(options.get("session"), "items", None),
         "effects": now.effects,
+        "executions": [  # The SDK doesn't see the handled errors of a tool that is wrapped, as the adapter's are.
+            (each.call_id, each.tool_name, each.status.replace("failed", "succeeded"), each.rejection_reason)
+            for each in getattr(agents, "get_tool_executions", lambda _: ())(result)
+        ],
         "requests": [
             (each.system_instructions, each.input, each.model_settings, each.prompt, [tool.name for tool in each.tools])
             for each in now.model.calls

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallystick.integrations._versions import requires
 
-with requires("openai-agents", {"openai-agents": ("0.25.0", "0.32.0")}):
+with requires("openai-agents", {"openai-agents": ("0.25.0", "0.33.1")}):
     from tallystick.integrations.openai_agents._runner import run_agent, run_agent_streamed
     from tallystick.integrations.openai_agents._sessions import TallystickSession, TallystickSessions
 

@@ -51,6 +51,9 @@ async def run_agent(
     If the tool no longer takes an approved argument, the run fails.
     A default of None isn't covered, since the SDK removes it from a strict schema.
 
+    In a run, the SDK's `get_tool_executions` reports a tool whose error or timeout has gone to the model as
+    `succeeded`, and a declined approval as rejected by an `input_guardrail`.
+
     Subagents are made durable through the SDK's experimental interface for its default runner.
 
     A retried turn keeps the history that it had read. If the session has got another turn since and this one calls a
