@@ -8,23 +8,9 @@ from tallystick._connection.calls import Calls
 from tallystick.integrations.langgraph import TallystickSaver
 from tallystick.integrations.langgraph.saver import backlog
 from tallystick.runs.pitfalls import warn_once
-from tallystick.testing import LocalCluster
+from tests.integrations.small_cluster import cluster, one_node
 
-
-@pytest.fixture(scope="session")
-def one_node():
-    with LocalCluster(1).sync() as running:
-        yield running
-
-
-@pytest.fixture(scope="module")
-def cluster(request):
-    """A file that sets `NODES` gets a cluster of its own. The others share one node, which takes far less CPU."""
-    if nodes := getattr(request.module, "NODES", None):
-        with LocalCluster(nodes).sync() as running:
-            yield running
-    else:
-        yield request.getfixturevalue("one_node")
+__all__ = ["cluster", "one_node"]
 
 
 @pytest.fixture(autouse=True)

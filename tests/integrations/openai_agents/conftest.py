@@ -2,6 +2,9 @@ import pytest
 
 import tallystick
 from tallystick.integrations.openai_agents import TallystickSessions
+from tests.integrations.small_cluster import cluster, one_node
+
+__all__ = ["cluster", "one_node"]
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ from tallystick import Agent, Conflict, Invalid, ops, quote
 from tallystick.integrations._stores import attempts, session_items
 from tallystick.integrations.openai_agents import TallystickSessions
 
+NODES = 3
+
 
 def said(*texts):
     return [{"role": "user", "content": str(text)} for text in texts]

@@ -8,6 +8,8 @@ from pydantic_ai.conversation_store import ConversationConflict
 from tallystick.teams.transaction import TeamTransaction
 from tests.integrations.pydantic_ai.conversations import extend, said, saved, texts
 
+NODES = 3
+
 
 @pytest.fixture
 def before_the_next_write(monkeypatch):
