@@ -236,7 +236,8 @@ def test_the_put_of_a_subclass_is_stored_when_it_returns(endpoints, namespace, n
 
 PROGRAM = """
 import os, signal, sys
-from tallystick.integrations.langgraph import TallystickSaver, backlog
+from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph.saver import backlog
 from tests.integrations.langgraph.graphs import chain, say, thread
 
 graph = chain(TallystickSaver(sys.argv[1], namespace=sys.argv[2]), a=say("a"), b=say("b"))

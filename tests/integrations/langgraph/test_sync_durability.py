@@ -87,7 +87,8 @@ async def test_each_call_is_stored_when_it_returns_if_the_durability_is_unknown(
 PROGRAM = """
 import asyncio, os, signal, sys, threading
 from langgraph.graph import START, StateGraph
-from tallystick.integrations.langgraph import TallystickSaver, backlog
+from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph.saver import backlog
 from tests.integrations.langgraph.graphs import Log, chain, thread
 
 endpoints, namespace, kind, moment = sys.argv[1:]
