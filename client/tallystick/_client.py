@@ -9,6 +9,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
+from tallystick._client_state.calls import ClientCalls
+from tallystick._client_state.paged_read import PagedRead
 from tallystick._cluster.listings import list_agents, list_leases, list_namespaces, list_newest_agents
 from tallystick._cluster.members import Members
 from tallystick._cluster.status import read_any_status, read_status, read_statuses
@@ -28,8 +30,6 @@ from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedS
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
-from tallystick._shared.calls import ClientCalls
-from tallystick._shared.paged_read import PagedRead
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.overview import read_overview

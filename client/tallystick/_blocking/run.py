@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from tallystick._blocking.portal import unwrapped
-from tallystick._shared.calls import calls_of
+from tallystick._client_state.calls import calls_of
 from tallystick.agents.workflow_agent import workflow_log
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, Unavailable, Undecided

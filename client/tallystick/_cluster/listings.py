@@ -6,13 +6,13 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
+from tallystick._client_state.paged_read import PagedRead
 from tallystick._connection.calls import Calls
 from tallystick._model import convert
 from tallystick._model.json import check_text
 from tallystick._model.listings import AgentInfo, LeaseInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._model.names import PAUSES, QUESTIONS
-from tallystick._shared.paged_read import PagedRead
 from tallystick.v1 import lease_pb2, state_pb2
 
 _PAGE: Final = 500

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from tallystick._connection.calls import Calls, Method
-from tallystick._connection.repeating import AS_IT_IS, if_undecided
+from tallystick._connection.undecided_advice import AS_IT_IS, if_undecided
 from tallystick._model.json import check_text
 from tallystick._model.status import MemberInfo, member_infos
 from tallystick.errors import Denied, Refused, TallystickError, Unavailable, Undecided

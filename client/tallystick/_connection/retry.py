@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from tallystick._common.call_limits import MAX_REQUEST_BYTES
 from tallystick._common.printable import size
-from tallystick._connection.repeating import AS_IT_IS
+from tallystick._connection.undecided_advice import AS_IT_IS
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import (
     ERROR_DOMAIN,

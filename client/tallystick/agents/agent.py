@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NoReturn, Self, cast, overload
 
 from tallystick import ops
+from tallystick._client_state.calls import ClientCalls
+from tallystick._client_state.paged_read import PagedRead
 from tallystick._common.call_limits import REFERENCES_KEPT
 from tallystick._model import convert
 from tallystick._model.causality import Observed
@@ -51,8 +53,6 @@ from tallystick._model.log import (
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
 from tallystick._model.serialize import encode_object
-from tallystick._shared.calls import ClientCalls
-from tallystick._shared.paged_read import PagedRead
 from tallystick._util.must_await import must_await
 from tallystick.agents import checkpoints, graph_threads, reads, removal, writes
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
@@ -77,10 +77,10 @@ from tallystick.retention import CompactedLog
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step, warn_of_wait
 from tallystick.runs.call_identity.disguised_inputs import check_options
 from tallystick.runs.call_identity.identity import LABEL_CHARS
-from tallystick.runs.lasting import marking
 from tallystick.runs.lifecycle import Runs
 from tallystick.runs.limits.limit_block import LimitBlock
 from tallystick.runs.named_steps import watch_step
+from tallystick.runs.outliving_steps import marking
 from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.questions import Questions
 from tallystick.runs.races.first import first

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Self
 import grpc
 from msgspec import Struct
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._common.cancellation import cancellations, raise_if_cancelled
 from tallystick._common.shield import shield
 from tallystick._connection.calls import AttemptError, check_may_write
@@ -27,7 +28,6 @@ from tallystick._connection.for_run import for_run
 from tallystick._connection.retry import ATTEMPT_S, Failure, Retry, failure_of
 from tallystick._model import convert
 from tallystick._model.log import MAIN, Appended, Mutation, Operation
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import (
     Corrupt,
     Denied,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import Final
 
+from tallystick._client_state.paged_read import PagedRead
 from tallystick._model import convert
 from tallystick._model.json import ObjectLike, check_text, encode, pointer
 from tallystick._model.log import (
@@ -12,7 +13,6 @@ from tallystick._model.log import (
     Revision,
 )
 from tallystick._model.selection import CheckpointFilter
-from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import track_point
 from tallystick.agents.writes import Writer
 from tallystick.errors import Invalid

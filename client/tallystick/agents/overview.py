@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from tallystick._client_state.paged_read import PagedRead
 from tallystick._model.json import check_text
 from tallystick._model.log import revision
 from tallystick._model.overview import Activity, AgentSummary, Overview, StopReason
-from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import page_size
 from tallystick.errors import Invalid
 from tallystick.v1 import reads_pb2

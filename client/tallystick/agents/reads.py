@@ -10,6 +10,7 @@ from typing import Final
 
 import orjson
 
+from tallystick._client_state.paged_read import PagedRead
 from tallystick._cluster.listings import is_listed
 from tallystick._model import convert
 from tallystick._model.json import JSON, check_text, decode, to_unix_ms
@@ -22,7 +23,6 @@ from tallystick._model.log import (
     StateDigest,
 )
 from tallystick._model.selection import Selection
-from tallystick._shared.paged_read import PagedRead
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.v1 import common_pb2, lease_pb2, reads_pb2, state_pb2
 

@@ -8,13 +8,13 @@ from contextlib import suppress
 from copy import replace
 from typing import Final
 
-from tallystick._connection.repeating import if_undecided
+from tallystick._client_state.paged_read import PagedRead
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model import convert
 from tallystick._model.log import (
     Consistency,
     Revision,
 )
-from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import request_at
 from tallystick.agents.writes import Writer
 from tallystick.erasure import ErasureWait

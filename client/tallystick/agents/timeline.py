@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 
+from tallystick._client_state.paged_read import PagedRead
 from tallystick._model.json import to_time
 from tallystick._model.listings import LeaseChange
 from tallystick._model.log import Revision, revision
-from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import count, page_size
 from tallystick.runs.step_values import StepStatus
 from tallystick.v1 import common_pb2, lease_pb2, reads_pb2, step_pb2

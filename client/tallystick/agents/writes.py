@@ -9,9 +9,10 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Sequence
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.calls import Answer, Method
 from tallystick._connection.for_run import for_run
-from tallystick._connection.repeating import if_undecided
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model import convert
 from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
 from tallystick._model.log import (
@@ -20,7 +21,6 @@ from tallystick._model.log import (
 )
 from tallystick._model.names import QUESTIONS
 from tallystick._model.serialize import encode_object
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Refused
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.schemas.migration_results import Brought

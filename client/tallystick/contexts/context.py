@@ -11,12 +11,12 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._common.cancellation import cancel_and_wait
 from tallystick._connection.calls import check_may_write
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import ClientCalls
 from tallystick.agents.agent import Agent
 from tallystick.contexts.changes import Change
 from tallystick.contexts.changes_since import changes_between, changes_since

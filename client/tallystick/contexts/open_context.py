@@ -8,9 +8,9 @@ from urllib.parse import quote
 
 from msgspec import Struct
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSONLike, decode, encode
-from tallystick._shared.calls import ClientCalls
 from tallystick.contexts.context import Context
 from tallystick.contexts.delivery import ClosingAck
 from tallystick.contexts.registry import Contexts

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping
 from typing import Final, cast
 
-from tallystick._connection.repeating import if_undecided
+from tallystick._client_state.calls import ClientCalls
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model import convert
 from tallystick._model.json import JSONLike, check_text, encode
 from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts

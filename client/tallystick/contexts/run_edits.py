@@ -19,10 +19,10 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final, cast
 from weakref import WeakKeyDictionary
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import ClientCalls
 from tallystick._util.context_variables import setting
 from tallystick.contexts.edit_functions import deep_digest, input_digests, name_of
 from tallystick.contexts.registry import Contexts

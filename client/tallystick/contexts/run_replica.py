@@ -11,11 +11,11 @@ from typing import Any, Final, cast
 
 import pycrdt
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.endpoint import Endpoint
 from tallystick._model.json import JSON, decode
 from tallystick._model.log import Consistency
 from tallystick._model.serialize import to_json
-from tallystick._shared.calls import ClientCalls
 from tallystick.contexts.edit_changes import first_id
 from tallystick.contexts.lib0 import read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES

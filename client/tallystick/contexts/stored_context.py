@@ -12,15 +12,15 @@ from typing import Any, Final
 
 import grpc
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._common.cancellation import cancellations, raise_if_cancelled
 from tallystick._connection.calls import AttemptError
 from tallystick._connection.endpoint import Endpoint
-from tallystick._connection.repeating import if_undecided
 from tallystick._connection.retry import Failure, failure_of
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, check_text, decode, to_unix_ms
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
 from tallystick.contexts.limits import DOCUMENT_BYTES
 from tallystick.contexts.node_records import (

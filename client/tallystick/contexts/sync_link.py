@@ -24,6 +24,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._common.cancellation import cancel_all
 from tallystick._common.long_lived import LongLivedTasks
 from tallystick._connection.calls import AttemptError
@@ -32,7 +33,6 @@ from tallystick._connection.retry import Failure, wait_s
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.leader_contact import Contact

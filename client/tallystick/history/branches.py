@@ -6,13 +6,13 @@ from collections.abc import AsyncGenerator, Sequence
 from datetime import datetime
 from typing import Final
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._model import convert
 from tallystick._model.events import ForkedEvent
 from tallystick._model.fields import Fields
 from tallystick._model.json import check_text, to_unix_ms
 from tallystick._model.listings import BranchInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._shared.calls import ClientCalls
 from tallystick.history.agent_like import Point
 from tallystick.history.branch_point import BranchPoint, MergeBases, TakenBackMerge
 from tallystick.v1 import branch_pb2, common_pb2, state_pb2

@@ -10,9 +10,9 @@ from typing import Final
 from starlette.requests import Request
 
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._model.json import ObjectLike
 from tallystick._model.log import MAIN, Appended, Checkpoint, Mutation
-from tallystick._shared.calls import calls_of
 from tallystick.agents import checkpoints, writes
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
 from tallystick.leases.write_epoch import WriteEpoch

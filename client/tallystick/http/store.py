@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._model.json import JSON, check_text, decode
-from tallystick._shared.calls import calls_of
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits

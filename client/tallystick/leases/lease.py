@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from tallystick._connection.calls import Calls
-from tallystick._connection.repeating import if_undecided
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._connection.watch import watch
 from tallystick._model import convert
 from tallystick._model.events import LeaseEvent

@@ -11,12 +11,12 @@ from collections.abc import AsyncGenerator, Callable, Container, Mapping, Sequen
 from contextlib import aclosing
 from typing import Any, NamedTuple, Protocol, Self
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.for_run import for_run
 from tallystick._model import convert
 from tallystick._model.causality import Observed, observed
 from tallystick._model.listings import BranchInfo, LeaseInfo
 from tallystick._model.log import Consistency, DecidedMutation, Mutation, Revision, Snapshot
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, Reason, TallystickError
 from tallystick.history.agent_like import AgentLike
 from tallystick.leases.write_epoch import NO_LEASE

@@ -21,8 +21,8 @@ from typing import Final, Self
 from tallystick._common.cancellation import run_uncancelled
 from tallystick._connection.calls import check_may_write
 from tallystick._connection.for_run import record_unchecked
-from tallystick._connection.repeating import if_undecided
 from tallystick._connection.retry import wait_s
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError, Unavailable, Undecided

@@ -22,7 +22,7 @@ The other modules, from the program down to the nodes:
                     unrecorded (what it refuses), pitfalls, unsaved_turns and dry_runs (warnings)
     its calls       call, run (steps and recorded calls), once_per, child_runs, races/, limits/
     its questions   asking, questions, tool_questions
-    continuing it   call_identity/, history, lasting, named_steps, notes, earlier_releases
+    continuing it   call_identity/, history, outliving_steps, named_steps, notes, earlier_releases
     after an error  errors/, retries/
     changed code    rest, divergence, decisions
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, turn

@@ -55,10 +55,10 @@ from tallystick.runs.call_identity.implicit_inputs import differing, plain_field
 from tallystick.runs.call_identity.lanes import LANE, InLane, Lane, own_lane, watch_continued_runs
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.current import RUN_GUARD
-from tallystick.runs.lasting import lasting_calls, origin_at
 from tallystick.runs.lease import RunLease
 from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.notes import OBJECT, Notes
+from tallystick.runs.outliving_steps import lasting_calls, origin_at
 from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Question, of_program, schema_of
 from tallystick.runs.replay import Replay

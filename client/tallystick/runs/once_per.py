@@ -17,8 +17,8 @@ from tallystick.runs.call_identity.first_arguments import (
     has_other_arguments,
     make_with_first_arguments,
 )
-from tallystick.runs.lasting import once_classes, origin_at
 from tallystick.runs.log import StoredStep, returning
+from tallystick.runs.outliving_steps import once_classes, origin_at
 from tallystick.runs.refusals import refusal, refuse
 from tallystick.runs.replay import Invoke, Replay
 from tallystick.runs.retry import GiveUp

@@ -25,13 +25,13 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextman
 from types import TracebackType
 from typing import Final, Self
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.watch import follow, watch
 from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency
 from tallystick._model.owned_names import pause_request, prefix_of_pauses
-from tallystick._shared.calls import ClientCalls
 from tallystick._util.late_task import LateTask
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Compacted, Conflict, Reason, Refused, StaleOwner, TallystickError

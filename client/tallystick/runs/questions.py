@@ -20,8 +20,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
+from tallystick._client_state.calls import ClientCalls
 from tallystick._cluster.listings import agent_pages, ended_questions
-from tallystick._connection.repeating import if_undecided
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._connection.watch import current_revision, watch
 from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
@@ -32,7 +33,6 @@ from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._model.question_names import YES_AND_NO, is_generated, is_hold
 from tallystick._model.serialize import encode_object
 from tallystick._model.shaped import text_with_shape, with_stored_shape, without_shape
-from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key

@@ -65,10 +65,10 @@ from tallystick.runs.call_identity.swappable_calls import SwappableCalls, is_kno
 from tallystick.runs.errors.error_classes import local_error_classes
 from tallystick.runs.history import RunHistory, StoredCall
 from tallystick.runs.journal import Journal
-from tallystick.runs.lasting import OnceOrders, is_mark_of, marking
 from tallystick.runs.limits.spare_threads import collecting_jobs
 from tallystick.runs.log import EarlierStep, Effect, RunLog, returning
 from tallystick.runs.notes import BEGUN, CANCELLED, CHILD_BEGUN, COUNTED, CUT, FAILURE, KEYED, Note, Notes
+from tallystick.runs.outliving_steps import OnceOrders, is_mark_of, marking
 from tallystick.runs.parameters import EFFECT_KEY
 from tallystick.runs.previews import error_line
 from tallystick.runs.races.contestants import (

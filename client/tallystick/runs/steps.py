@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgspec import Struct
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.calls import Method
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Operation
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads

@@ -10,7 +10,7 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Literal, Self, TypeAlias
 
-from tallystick._connection.repeating import if_undecided
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model.json import JSONLike, check_text, encode
 from tallystick.errors import Conflict, Reason
 from tallystick.runs.steps import StepRequests

@@ -14,8 +14,8 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._model.log import MAIN, Consistency
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import NotFound, Refused, TallystickError
 from tallystick.history.branches import Branches
 from tallystick.schemas.migration_results import (

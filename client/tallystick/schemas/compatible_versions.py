@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._model.log import Consistency, Snapshot
 from tallystick._model.schemas import Compatibility, Schema, SubjectKind
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Reason
 from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import has_no_state

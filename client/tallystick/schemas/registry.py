@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping
 from typing import Final, Literal
 
-from tallystick._connection.repeating import if_undecided
+from tallystick._client_state.calls import ClientCalls
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency, DecidedMutation, Revision
 from tallystick._model.schemas import (
@@ -18,7 +19,6 @@ from tallystick._model.schemas import (
     schema_of,
     subject_message,
 )
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Denied, Invalid, NotFound, Unavailable, Undecided
 from tallystick.history.diff import same
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key

@@ -13,11 +13,11 @@ import hashlib
 from typing import Final
 
 from tallystick import ops
+from tallystick._client_state.calls import ClientCalls
 from tallystick._model import convert
 from tallystick._model.json import decode, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Snapshot
 from tallystick._model.schemas import CAUSE, subject_message
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
 from tallystick.history.diff import digest, same
 from tallystick.history.diff_operations import noop_operation

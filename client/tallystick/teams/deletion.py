@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from typing import Final
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._cluster.listings import list_agents
 from tallystick._model.log import Consistency
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of, prefix_of_questions
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import TallystickError
 from tallystick.v1 import team_pb2
 

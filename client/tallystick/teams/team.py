@@ -13,8 +13,9 @@ from copy import replace
 from functools import partial
 from typing import Final
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.for_run import WRITER
-from tallystick._connection.repeating import if_undecided
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick._model import convert
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
@@ -32,7 +33,6 @@ from tallystick._model.log import (
 from tallystick._model.names import QUESTIONS
 from tallystick._model.owned_names import owner_of
 from tallystick._model.serialize import encode_object
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Invalid, NotFound, Reason, Refused
 from tallystick.history.branches import fork_team
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, KeyedWrite, pin_in, pinned_key

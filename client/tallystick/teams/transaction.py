@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Protocol, Self
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.for_run import for_run
 from tallystick._model import convert
 from tallystick._model.json import check_text
 from tallystick._model.log import MAIN, Mutation, Operation
 from tallystick._model.owned_names import owner_of
-from tallystick._shared.calls import ClientCalls
 from tallystick.causality.read_tracker import REQUEST_BYTES, NewReads
 from tallystick.errors import Invalid, Refused
 from tallystick.schemas.state_migrator import StateMigrator

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import grpc
 
+from tallystick._client_state.calls import calls_of
 from tallystick._connection.calls import AttemptError
 from tallystick._connection.retry import Failure
 from tallystick._model.names import PAUSES
-from tallystick._shared.calls import calls_of
 from tallystick.errors import Unavailable
 from tallystick.v1 import context_pb2, lease_pb2, state_pb2
 

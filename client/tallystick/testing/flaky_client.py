@@ -12,12 +12,12 @@ from typing import Any, Final, NoReturn, overload
 
 from tallystick._blocking.portal import unwrapped
 from tallystick._client import Client
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.calls import Answer, Method
 from tallystick._connection.retry import Failure, Retry
 from tallystick._model import convert
 from tallystick._model.log import Mutation
 from tallystick._model.names import PAUSES
-from tallystick._shared.calls import ClientCalls
 from tallystick.errors import (
     Conflict,
     NoLeader,

@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Final, cast
 
+from tallystick._client_state.calls import calls_of
 from tallystick._model.log import MAIN, Appended, Snapshot
-from tallystick._shared.calls import calls_of
 from tallystick.agents.agent import Agent
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Refused, Unavailable, Undecided

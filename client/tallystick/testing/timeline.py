@@ -15,8 +15,8 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from tallystick._client_state.calls import calls_of
 from tallystick._inspection.waiting_places import waiting_places
-from tallystick._shared.calls import calls_of
 from tallystick.testing.call_log import CallLog, printable
 
 if TYPE_CHECKING:

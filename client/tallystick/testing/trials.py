@@ -10,8 +10,8 @@ from typing import Any, cast
 
 from tallystick._blocking.portal import BorrowedPortal, unwrapped
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._connect import connect
-from tallystick._shared.calls import calls_of
 from tallystick.agents.workflow_agent import workflow_log
 from tallystick.errors import Invalid
 from tallystick.sync import SyncAgent, SyncRunHandle

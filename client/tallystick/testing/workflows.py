@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from tallystick import ops
 from tallystick._client import Client
-from tallystick._shared.calls import calls_of
+from tallystick._client_state.calls import calls_of
 from tallystick.sync import SyncClient
 from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.sync_cluster import SyncLocalCluster

@@ -20,11 +20,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 from weakref import proxy
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.for_run import WRITER, Writer
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._model.run_errors import without_call
-from tallystick._shared.calls import ClientCalls
 from tallystick._util.lazy import lazy
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, StaleOwner, TallystickError
@@ -38,9 +38,9 @@ from tallystick.runs.call_identity.identity import NAMED_STEP, NOTE
 from tallystick.runs.divergence import Difference
 from tallystick.runs.errors.stored_errors import stored_error
 from tallystick.runs.errors.tracebacks import stored_traceback
-from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import AGAIN, DIVERGED, VERSION
+from tallystick.runs.outliving_steps import lasting_calls
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.previews import error_line
 from tallystick.runs.questions import CheckType, Question

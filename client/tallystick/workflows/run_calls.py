@@ -21,9 +21,9 @@ from tallystick.runs.call_identity.origin import Origin
 from tallystick.runs.details import Delta, Details, GraphCall, details_in, unpack
 from tallystick.runs.errors.stored_errors import stored_error_text
 from tallystick.runs.history import RunHistory, StoredCall
-from tallystick.runs.lasting import lasting_calls
 from tallystick.runs.log import AgentLog
 from tallystick.runs.notes import FAILURE, VERSION, Note
+from tallystick.runs.outliving_steps import lasting_calls
 from tallystick.runs.steps import PAGE, name_before
 from tallystick.v1 import step_pb2
 from tallystick.workflows.values import steps_name

@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._common.call_limits import RUNS_READ
 from tallystick._connection.calls import Answer
 from tallystick._connection.for_run import for_run
@@ -25,7 +26,6 @@ from tallystick._model.run_errors import other_options
 from tallystick._model.shaped import without_shape
 from tallystick._model.step_names import prefix_of_delays
 from tallystick._model.tags import tag_texts
-from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode, warn, with_code
 from tallystick.errors import Denied, Invalid, NotFound, Reason, Refused
 from tallystick.payloads.payloads import Payloads

@@ -10,11 +10,11 @@ from typing import Any, Final, Protocol, cast
 
 import orjson
 
+from tallystick._client_state.calls import calls_of
 from tallystick._model.digests import digest_of, value_digest
 from tallystick._model.json import JSON, check_text, decode, encode
 from tallystick._model.log import Consistency
 from tallystick._model.serialize import to_json
-from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.runs.call_identity.identity import WAIT_FOR
 from tallystick.runs.notes import EXISTED

@@ -11,7 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import AlreadyExists, Invalid, Reason, TrialStopped, ops
-from tallystick._shared.calls import calls_of
+from tallystick._client_state.calls import calls_of
 from tallystick._warnings import WarningCode
 from tallystick.secrets import Env
 from tallystick.testing import replay_run

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick._shared.calls import calls_of
+from tallystick._client_state.calls import calls_of
 from tallystick._warnings import WarningCode
 from tallystick.workflows.store import WorkflowStore
 from tests.simulated.workflows.harness import codes_of, happened, simulated

@@ -13,7 +13,7 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Va
 from functools import partial
 from typing import Final, cast
 
-from tallystick._connection.repeating import if_undecided
+from tallystick._connection.undecided_advice import if_undecided
 from tallystick.contexts.views.claims import Claim, Claims, check_task
 from tallystick.contexts.views.edit_record import RECORD, changing, was_read
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of

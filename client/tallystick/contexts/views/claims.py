@@ -30,7 +30,7 @@ from msgspec import Struct
 
 from tallystick import ops
 from tallystick._common.cancellation import Background
-from tallystick._connection.repeating import AS_IT_IS, if_undecided
+from tallystick._connection.undecided_advice import AS_IT_IS, if_undecided
 from tallystick._model.digests import digest_of
 from tallystick._model.json import pointer
 from tallystick._model.log import Operation

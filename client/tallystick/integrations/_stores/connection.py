@@ -20,9 +20,9 @@ from typing import Any, Final, Self
 
 from tallystick._blocking.portal import Portal, unwrapped
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._connect import connect
 from tallystick._model.names import MANAGED_PREFIXES
-from tallystick._shared.calls import calls_of
 from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.integrations._stores.store_mark import mark_prefix

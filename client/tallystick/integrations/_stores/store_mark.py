@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import Final
 
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._model.log import Consistency
 from tallystick._model.names import NAME_CHARS, STORE_MARK
-from tallystick._shared.calls import calls_of
 from tallystick._warnings import WarningCode, warn
 from tallystick.errors import Conflict, Denied, StaleOwner, TallystickError
 from tallystick.v1 import common_pb2, lease_pb2

@@ -8,9 +8,9 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from pydantic import AwareDatetime, Field
 
+from tallystick._client_state.calls import calls_of
 from tallystick._model import json_records
 from tallystick._model.binary import to_stored
-from tallystick._shared.calls import calls_of
 from tallystick.errors import TallystickError
 from tallystick.integrations.mcp._pages import list_page, part_at, shortened, time_text, value_page
 from tallystick.integrations.mcp._tool import Arguments, Limit, Number, Offset, Pointer, Record, Service, Tool

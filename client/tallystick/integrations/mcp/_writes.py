@@ -10,9 +10,9 @@ from pydantic import Field, model_validator
 
 from tallystick import ops
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._model.binary import from_stored, to_stored
 from tallystick._model.log import Appended, Consistency, Mutation, Operation, Snapshot
-from tallystick._shared.calls import calls_of
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.integrations.mcp._pages import shortened

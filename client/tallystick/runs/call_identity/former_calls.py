@@ -25,8 +25,8 @@ from tallystick.errors import Invalid
 from tallystick.runs.call import Call
 from tallystick.runs.call_identity.identity import CHILD, call_digest, call_name, call_parts, once_name
 from tallystick.runs.history import RunHistory
-from tallystick.runs.lasting import once_classes
 from tallystick.runs.log import RunLog
+from tallystick.runs.outliving_steps import once_classes
 from tallystick.runs.serialization.lookalikes import class_mark
 from tallystick.runs.step_function import StepCall, StepFunction
 

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import Struct, field
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._common.keyed_locks import KeyedLocks
 from tallystick._common.shield import shield
 from tallystick._connection.endpoint import Endpoint
 from tallystick._connection.watch import follow
 from tallystick._model.limit import LIMIT_CONCURRENCY, PERMIT_THREAD_S, RATE_GRANT_MS, Limit, circle_at
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import ClientCalls
 from tallystick._warnings import WarningCode
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError, Unavailable, Undecided
 from tallystick.runs.current import note_own_count

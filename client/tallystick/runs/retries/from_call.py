@@ -25,8 +25,8 @@ from tallystick.runs.call_identity.matching import may_be_for_same_item
 from tallystick.runs.decisions import Decision
 from tallystick.runs.divergence import Difference
 from tallystick.runs.history import THIS_EXECUTION, StoredCall
-from tallystick.runs.lasting import origin_at
 from tallystick.runs.notes import AGAIN
+from tallystick.runs.outliving_steps import origin_at
 
 if TYPE_CHECKING:
     from tallystick.runs.replay import Replay

@@ -8,8 +8,8 @@ from typing import Final
 
 import click
 
+from tallystick._client_state.calls import ClientCalls, calls_of
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import ClientCalls, calls_of
 from tallystick.teams.deletion import forget_deleted
 from tallystick.v1 import team_pb2
 from tallystick_node.cli.confirm import confirm

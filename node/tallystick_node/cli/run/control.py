@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import click
 
 from tallystick import JSON, Client, Denied, RunInfo, RunStatus, Undecided
+from tallystick._client_state.calls import calls_of
 from tallystick._common.printable import one_line, printable
 from tallystick._model import json_records
 from tallystick._model.step_names import readable_name
 from tallystick._model.tags import HIGHEST_PRIORITY
-from tallystick._shared.calls import calls_of
 from tallystick.workflows.arguments import Input
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.tagging import workflow_named

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from tallystick import Client, Refused, RunInfo, Workflow
-from tallystick._shared.calls import calls_of
+from tallystick._client_state.calls import calls_of
 from tallystick.testing.trials import runner_of
 from tallystick.workflows.trials.case import value_of
 from tallystick.workflows.trials.execution import Meter

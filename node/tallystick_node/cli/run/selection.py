@@ -13,9 +13,9 @@ import click
 from click.core import ParameterSource
 
 from tallystick import Client, Divergence, Invalid, Refused, RunInfo, RunStatus
+from tallystick._client_state.calls import calls_of
 from tallystick._common.printable import one_line
 from tallystick._model.tags import parse_tags
-from tallystick._shared.calls import calls_of
 from tallystick.workflows.bulk_retry import without_children
 from tallystick.workflows.store import LONGEST_S, WorkflowStore
 from tallystick_node.cli.confirm import ask

@@ -10,7 +10,7 @@ from nicegui import ui
 from nicegui.elements.mixins.text_element import TextElement
 
 from tallystick import JSON
-from tallystick._shared.calls import calls_of
+from tallystick._client_state.calls import calls_of
 from tallystick.contexts import ClaimInfo, StoredContext
 from tallystick.workflows.claim_table import claims_agent, current_claims
 from tallystick.workflows.store import WorkflowStore

@@ -14,8 +14,8 @@ from contextlib import AbstractAsyncContextManager
 
 from tallystick import ops
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.integrations.langgraph.saver.names import Place, digest, effects_agent
 

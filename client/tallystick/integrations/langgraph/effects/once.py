@@ -38,7 +38,7 @@ from tallystick.integrations.langgraph.saver.saver import SaverParts, Tallystick
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 from tallystick.runs.call_identity.identity import ONCE
 from tallystick.runs.current import CURRENT, IN_ADAPTER
-from tallystick.runs.lasting import unwatched
+from tallystick.runs.outliving_steps import unwatched
 from tallystick.runs.refusals import refusal
 
 WAIT_S: Final = 30.0

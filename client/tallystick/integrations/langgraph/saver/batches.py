@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from tallystick._client import Client
+from tallystick._client_state.calls import calls_of
 from tallystick._model.log import Mutation, Operation
 from tallystick._model.names import quote
-from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, QuotaExceeded
 from tallystick.integrations._stores.connection import Work
 from tallystick.integrations.langgraph.saver import checkpoints, deltas, runs, writes

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Protocol
 
+from tallystick._client_state.calls import ClientCalls
 from tallystick._connection.calls import Answer, Method
 from tallystick._model.log import Consistency
-from tallystick._shared.calls import ClientCalls
 from tallystick.v1 import common_pb2
 
 

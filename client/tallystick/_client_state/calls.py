@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from tallystick._client_state.rate_spacing import RateSpacing
+from tallystick._client_state.shared_timer import SharedTimer
 from tallystick._common.encryption.store_keys import StoreKeys
 from tallystick._common.keyed_locks import KeyedLocks
 from tallystick._connection.calls import Calls
@@ -19,8 +21,6 @@ from tallystick._model.events import (
 )
 from tallystick._model.json import JSON
 from tallystick._model.log import Mutation
-from tallystick._shared.rate_spacing import RateSpacing
-from tallystick._shared.shared_timer import SharedTimer
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.leases.lease import ClientLeases
 from tallystick.secrets.guard import Guard
