@@ -147,7 +147,7 @@ def _restore_store(source: Path, store: Path, given: Mapping[str, object], keys:
         write_json({"store": str(store), **_record(restored)})
     else:
         click.echo(printable(f"Restored into {store}: {_content(restored)}."))
-        show_restored(restored)
+        show_restored(restored, store)
 
 
 def _restore_node(

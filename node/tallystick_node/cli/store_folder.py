@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import secrets
+import shlex
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,7 +13,7 @@ from typing import Final
 
 import click
 
-from tallystick._common.printable import one_line
+from tallystick._common.printable import one_line, printable
 from tallystick._connection.folder.files import DATA_NAME, NODE_NAME, data_folder_of, prepare_folder
 from tallystick._connection.folder.lock_file import LockFile, has_clients
 from tallystick_node.backups.access import KeptAccess, RestoredAccess
@@ -111,12 +112,14 @@ def restore_store(source: Path, folder: Path, keys: RestoreKeys | None = None) -
     )
 
 
-def show_restored(restored: Restored) -> None:
-    """Print what became of the backup's access rules and runs."""
+def show_restored(restored: Restored, store: Path | None = None) -> None:
+    """Print what became of the backup's access rules and runs. The commands in the advice name a store's folder."""
     _show_access(restored.access)
     if restored.holds_runs:
-        click.echo("Runs and schedules are held, since they may have finished after the backup was taken.")
-        click.echo("  Look at `tallystick run list`, cancel what must not happen again, then `tallystick run resume`.")
+        option = "" if store is None else printable(f" -e {shlex.quote(str(store.absolute()))}")
+        click.echo("Runs and schedules are paused, since they may have finished after the backup was taken.")
+        click.echo(f"  Look at `tallystick run list{option}`, and cancel what must not happen again.")
+        click.echo(f"  Then run `tallystick run resume{option}`.")
 
 
 def _show_access(access: RestoredAccess | None) -> None:

@@ -149,7 +149,7 @@ def test_a_restored_store_holds_its_runs_until_they_are_resumed(folder):
         client.agent("ann").start("plain", id="r")
         says("backup", backup, "-e", old)
     assert "run resume" not in says("restore", folder / "without-runs", "--store", folder / "plain")
-    assert "`tallystick run resume`" in says("restore", backup, "--store", new)
+    assert f"`tallystick run resume -e {new}`" in says("restore", backup, "--store", new)
     with tallystick.sync.connect(new) as client:
         assert "the store was restored" in client.agent("ann").get_run("r").info().detail
         assert says("run", "resume", "-e", new) == "Runs and schedules start again.\n"
