@@ -213,7 +213,12 @@ async def _changed(service: Service, given: OfRun) -> Record:
 
 
 TOOLS: Final = (
-    *map(Tool, (list_runs, list_holds, read_run, list_calls, read_call, list_workers)),
+    Tool(list_runs),
+    Tool(list_holds),
+    Tool(read_run),
+    Tool(list_calls),
+    Tool(read_call),
+    Tool(list_workers),
     Tool(retry_run, writes=True, destroys=True, is_idempotent=False, flag="operate"),
     Tool(cancel_run, writes=True, destroys=True, flag="operate"),
 )
