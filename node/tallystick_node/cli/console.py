@@ -6,6 +6,7 @@ import asyncio
 import errno
 import importlib.util
 import socket
+import warnings
 from contextlib import aclosing, suppress
 from copy import replace
 from typing import Final
@@ -80,6 +81,9 @@ async def _serve(
     plain_exports: bool,
 ) -> None:
     from tallystick_node.console.clients import Clients
+
+    # NiceGUI passes options that FastAPI has deprecated, and the console's users can do nothing about that.
+    warnings.filterwarnings("ignore", "The `(docs|redoc)_url` parameter is deprecated", module="nicegui")
 
     def connect(namespace: str) -> tallystick.Client:
         return replace(connection, namespace=namespace).open_shared(actor=actor)
