@@ -118,7 +118,7 @@ def test_buttons_of_runs_appear_only_with_their_right(guarded):
             admin.access.set(rules.document | {"grants": grants}, expected=admin.access.get().revision)
             run = tab.open(agent_path("crm", "ann/queue")).get_by_role("region", name="Run", exact=True)
             expect(run).to_contain_text("It waits for")
-            expect(run.get_by_role("button")).to_have_text(offered)
+            expect(run.get_by_role("button")).to_have_text(["Calls", *offered])
     finally:
         admin.access.set(rules.document, expected=admin.access.get().revision)
 
