@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
@@ -21,6 +21,7 @@ from pydantic_ai import durable_exec as durable
 from pydantic_ai.capabilities import UseThreadExecutor
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelRetry
 from pydantic_ai.messages import (
+    ModelMessage,
     ModelResponse,
     RetryFeedbackPart,
     ToolReturn,
@@ -129,141 +130,245 @@ class _Step:
     options: LoopOptions
 
     async def __call__(self, params: Any, *, config: object = None) -> Any:  # noqa: ARG002 - `options` has it
-        ctx = params.ctx if hasattr(params, "ctx") else params.run_context
-        kind, codec, loop = self.operation.operation_id, self.operation.result_codec, loop_of(self.name, ctx)
-        options = loop.options or with_inherited(self.options)
-        place, retry = place_of(ctx, ctx.tool_call_id), options.model
-        if is_tool := isinstance(kind, durable.ToolsetCallToolId):
-            label, retry = f"tool/{params.name}", options.tool
-            loop.enter_hooks([loop.last_reply, place])
-            was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
-            if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
-                raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
-            if loop.tool_calls.was_refused(label, place, precedes_approvals=not ctx.tool_call_approved):
-                raise ModelRetry(REFUSED)
-            loop.check_not_ended(label, place)  # `loop.call` checks too late to keep this call out of a saved turn.
-            if running := RUNNING.get():
-                running.tool_places[ctx.tool_call_id] = place
-        elif isinstance(kind, durable.ModelRequestId):
-            label = f"model/{self.name}"
-            if ctx.run_step == 1:
-                _find_turn(loop, label, ctx)
-            _begin_reply(loop, label, place)
-            if running := RUNNING.get():  # A hook around the request may still be checking the prompt beside it.
-                running.is_prompt_checked = ctx.run_step > 1 or not has_hooks_around_model(ctx)
-                settings = {**(ctx.model.settings or {}), **(params.model_settings or {})}
-                running.has_time_limit = bool(ctx.deadline or settings.get("request_timeout"))
-            if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
-                await loop.withdraw_text(only_last=True)
-        else:
-            label = "agent/" + durable.JournalOperationNamer(self.name).operation_name(kind)
-            if isinstance(kind, durable.CapabilityOperationId | durable.EventStreamHandlerId):  # They can have effects.
-                retry = options.tool
+        match self.operation.operation_id:
+            case durable.ToolsetCallToolId():
+                return await _ToolCall(self, params).make()
+            case durable.ModelRequestId():
+                return await _ModelCall(self, params).make()
+        return await _Call(self, params).make()
 
-        spent, was_begun = None, is_tool and loop.has_begun(label, place)
-        sent = params.messages if isinstance(kind, durable.ModelRequestId) else ()
-        running = RUNNING.get()
-        is_poll = bool(sent and running and running.is_polling)
-        if is_poll and running and not running.has_time_limit:  # A long pause would start that clock again.
+
+class _Call:
+    """One call of an operation. The subclasses add what only tools and model requests need."""
+
+    def __init__(self, step: _Step, params: Any) -> None:
+        self._step, self._params = step, params
+        self._kind, self._codec = step.operation.operation_id, step.operation.result_codec
+        self._ctx = ctx = params.ctx if hasattr(params, "ctx") else params.run_context
+        self._loop = loop_of(step.name, ctx)
+        self._options = self._loop.options or with_inherited(step.options)
+        self._place = place_of(ctx, ctx.tool_call_id)
+        self._has_limit = False
+        self._sent: Sequence[ModelMessage] = ()
+        self._spent: RunUsage | None = None
+        """What the agents inside the last attempt have used. It stays None if the result is replayed."""
+
+    async def make(self) -> Any:
+        """Return the operation's result, which a replay takes from the store."""
+        label = "agent/" + durable.JournalOperationNamer(self._step.name).operation_name(self._kind)
+        has_effects = isinstance(self._kind, durable.CapabilityOperationId | durable.EventStreamHandlerId)
+        stored = await self._store(label, self._options.tool if has_effects else self._options.model)
+        return self._load(stored, RunUsage())
+
+    async def _store(self, label: str, retry: RetryPolicy, **options: Any) -> Any:
+        self._has_limit = retry.limit is not None
+        in_trial, blocks = self._in_trial() if SANDBOX.get() else None, _is_blocking(self._params)
+        return await self._loop.call(
+            label, self._place, self._attempt, retry, is_blocking=blocks, in_trial=in_trial, **options
+        )
+
+    def _in_trial(self) -> InTrial:
+        is_validation = isinstance(self._kind, durable.ToolsetValidateToolArgumentsId)
+        return InTrial(tool=self._params.name if is_validation else "")
+
+    async def _attempt(self) -> object:
+        result, _ = await self._execute(nullcontext())
+        return self._codec.dump(result)
+
+    async def _execute[T](self, watched: AbstractContextManager[T]) -> tuple[Any, T]:
+        """Execute the operation inside `watched`. Return the result, and what `watched` has yielded."""
+        self._spent = RunUsage()
+        try:
+            with (
+                durable.durable_unit_scope(),
+                tallying(self._ctx.usage, self._spent.incr),
+                watched as found,
+                _threads(self._params, has_limit=self._has_limit),
+            ):
+                result = await self._wait_for(self._step.operation.handler(self._params))
+        except Exception as error:
+            if durable.is_non_retryable(error) and not is_outage(error):
+                mark_futile(error)
+            if isinstance(error, FallbackExceptionGroup):
+                count_rejected(error.attempts, self._options)
+                error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
+            raise
+        if reply := _reply_in(result):
+            count_reply(reply, self._sent, self._options)
+        return result, found
+
+    async def _wait_for(self, work: Awaitable[Any]) -> Any:
+        return await work
+
+    def _load(self, stored: Any, added: RunUsage) -> Any:
+        """Return the stored result, and tally `added` or the usage of the reply in that result."""
+        ctx, result = self._ctx, load_outcome(self._codec, stored)
+        if reply := _reply_in(result):
+            if not is_pending(reply, self._sent):
+                added = RunUsage(requests=int(reply.state != "suspended")) + reply.usage
+            self._loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
+            if running := RUNNING.get():
+                self._note_reply(running, reply)
+        tally(ctx.usage, added)
+        return result
+
+    def _note_reply(self, running: AgentRun, reply: ModelResponse) -> None:
+        running.has_tool_calls, running.tool_places, running.outcomes = bool(reply.tool_calls), {}, {}
+        running.unhooked, running.is_suspended = {}, reply.state == "suspended"
+
+
+class _ToolCall(_Call):
+    _was_begun = False
+    _chosen: dict[str, Any] | None = None
+    """The arguments that the model has chosen."""
+
+    async def make(self) -> Any:
+        ctx, label = self._ctx, f"tool/{self._params.name}"
+        self._admit(label)
+        self._was_begun = self._loop.has_begun(label, self._place)
+        calls = (each for each in last_calls(ctx) if each.tool_call_id == ctx.tool_call_id)
+        self._chosen = next((each.args_as_dict() for each in calls), None)
+        stored = await self._store(
+            label,
+            self._options.tool,
+            is_tool=True,
+            arguments=self._chosen,
+            is_approved=ctx.tool_call_approved,
+            on_outcome=partial(_keep_outcome, RUNNING.get(), ctx, self._codec),
+        )
+        added = RunUsage(tool_calls=int(stored["kind"].startswith(("tool_return", "tool_content"))))
+        if self._spent is None:
+            await check_replayed_tool(_function_of(self._params), ctx.deps, stored)
+            if _SPENT in stored:  # The limits count the subagents that a replay skips.
+                ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
+                added += skipped
+        result = self._load(stored, added)
+        if ctx.tool_call_approved and stored["kind"] == "approval_required" and (running := RUNNING.get()):
+            running.asks_twice = self._params.name
+        if stored["kind"] in FAILED_KINDS and ctx.last_attempt:
+            await self._loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
+        return result
+
+    def _admit(self, label: str) -> None:
+        """Raise what an earlier execution has decided about this call."""
+        ctx, loop, place = self._ctx, self._loop, self._place
+        loop.enter_hooks([loop.last_reply, place])
+        was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
+        if was_asked and not (ctx.tool_call_approved or loop.has_begun(label, place)):
+            raise ApprovalRequired  # The person's answer holds, although the code no longer asks for one.
+        if loop.tool_calls.was_refused(label, place, precedes_approvals=not ctx.tool_call_approved):
+            raise ModelRetry(REFUSED)
+        loop.check_not_ended(label, place)  # `loop.call` checks too late to keep this call out of a saved turn.
+        if running := RUNNING.get():
+            running.tool_places[ctx.tool_call_id] = place
+
+    def _in_trial(self) -> InTrial:
+        return InTrial(self._chosen, as_stored=lambda given: {"kind": "tool_return", "result": given})
+
+    async def _attempt(self) -> object:
+        ctx, params, scope = self._ctx, self._params, self._loop.scope
+        is_late = self._spent is not None or self._was_begun or ctx.tool_call_approved
+        if is_late and isinstance(params, durable.DynamicToolsetCallToolParams) and params.tool_def and scope:
+            check_unknown_defaults(scope, params.name, self._chosen, params.tool_def.parameters_json_schema)
+        watched = checked_tool(params.name, _function_of(params), ctx.deps, _timeout_s(params))
+        result, found = await self._execute(watched)
+        has_result = hasattr(result, "result")
+        with _naming_tool(params.name):
+            dumped: Any = dump_as_shown(result) if has_result else self._codec.dump(result)
+        dumped |= found
+        if dumped["kind"] in FAILED_KINDS:
+            forget_behind_result(cast("Scope", CURRENT.get()))
+        if dumped["kind"] in (*FAILED_KINDS, "tool_failed"):
+            await end_failed_tool(cast("Scope", CURRENT.get()))
+        if has_result and has_tool_hooks(ctx) and repr(load_outcome(self._codec, dumped).result) != repr(result.result):
+            warn_once(HOOK_WARNING.format(params.name), code=WarningCode.VALUE_DIFFERS)
+        if self._spent and self._spent.requests:
+            return {**dumped, _SPENT: _USAGE.dump_python(self._spent, mode="json")}
+        return dumped
+
+    async def _wait_for(self, work: Awaitable[Any]) -> Any:
+        return await (_on_thread(work) if _is_blocking(self._params) else work)
+
+
+class _ModelCall(_Call):
+    _is_poll = False
+    _acts_at: JSON = None
+    """The place of this request, if the provider may call a hosted tool for it."""
+
+    def __init__(self, step: _Step, params: Any) -> None:
+        super().__init__(step, params)
+        self._label, self._sent = f"model/{step.name}", params.messages
+
+    async def make(self) -> Any:
+        await self._begin()
+        running, retry = RUNNING.get(), self._options.model
+        self._is_poll = bool(self._sent and running and running.is_polling)
+        if self._is_poll and running and not running.has_time_limit:  # A long pause would start that clock again.
             attempts = max(_POLL_ATTEMPTS, retry.attempts)
             retry = _PollRetries(
                 attempts, backoff=retry.backoff, timeout_s=retry.timeout_s, limit=retry.limit, usual=retry
             )
-        if acts_at := await _hosted_place(loop, label, params) if sent else None:
+        self._acts_at = await _hosted_place(self._loop, self._label, self._params) if self._sent else None
+        if self._acts_at:
             retry = replace(retry, attempts=1)  # The provider's SDK has its own attempts.
-            params = replace(params, model_settings={**(params.model_settings or {}), "max_retries": 0})
+            settings = {**(self._params.model_settings or {}), "max_retries": 0}
+            self._params = replace(self._params, model_settings=settings)
+        stored = await self._store(self._label, retry, request=partial(_described, self._params))
+        check_own_reply(self._step.name, stored, is_openai=False)
+        return self._load(stored, RunUsage())
 
-        async def attempt() -> object:
-            nonlocal spent
-            if acts_at:
-                await loop.note_request(label, acts_at)
-            is_late = is_tool and (spent is not None or was_begun or ctx.tool_call_approved)
-            if is_late and isinstance(params, durable.DynamicToolsetCallToolParams) and params.tool_def and loop.scope:
-                check_unknown_defaults(loop.scope, params.name, chosen, params.tool_def.parameters_json_schema)
-            spent = RunUsage()
-            watched: Any = nullcontext()
-            if is_tool:
-                watched = checked_tool(params.name, _function_of(params), ctx.deps, _timeout_s(params))
-            elif isinstance(kind, durable.ModelRequestId):
-                watched = counted_if_cut(ctx.model.model_name, options)
-            try:
-                with (
-                    durable.durable_unit_scope(),
-                    tallying(ctx.usage, spent.incr),
-                    watched as found,
-                    _threads(params, has_limit=retry.limit is not None),
-                ):
-                    work = self.operation.handler(params)
-                    if sent and not is_poll:
-                        work = reply_or_job(work)
-                    result = await (_on_thread(work) if is_tool and _is_blocking(params) else work)
-                    if isinstance(kind, durable.ModelRequestId) and (own := RUNNING.get()) and own.streams:
-                        check_finished(getattr(result, "response", result), ctx.model)
-            except Exception as error:
-                if durable.is_non_retryable(error) and not is_outage(error):
-                    mark_futile(error)
-                if isinstance(error, FallbackExceptionGroup):
-                    count_rejected(error.attempts, options)
-                    error.attempts = ()  # They can't be stored, and the agent would read them in a replay.
-                raise
-            if isinstance(reply := getattr(result, "response", result), ModelResponse):
-                count_reply(reply, sent, options)
-                if isinstance(kind, durable.ModelRequestId):
-                    _keep_if_final(reply)
-                    if not kind.streaming:
-                        loop.emit(reply.text or "")
-            with _naming_tool(params.name) if is_tool else nullcontext():
-                has_result = is_tool and hasattr(result, "result")
-                dumped: Any = dump_as_shown(result) if has_result else codec.dump(result)
-            if is_tool:
-                dumped |= found
-                if dumped["kind"] in FAILED_KINDS:
-                    forget_behind_result(cast("Scope", CURRENT.get()))
-                if dumped["kind"] in (*FAILED_KINDS, "tool_failed"):
-                    await end_failed_tool(cast("Scope", CURRENT.get()))
-            if has_result and has_tool_hooks(ctx) and repr(load_outcome(codec, dumped).result) != repr(result.result):
-                warn_once(HOOK_WARNING.format(params.name), code=WarningCode.VALUE_DIFFERS)
-            return {**dumped, _SPENT: _USAGE.dump_python(spent, mode="json")} if is_tool and spent.requests else dumped
+    async def _begin(self) -> None:
+        ctx, loop = self._ctx, self._loop
+        if ctx.run_step == 1:
+            _find_turn(loop, self._label, ctx)
+        if running := RUNNING.get():
+            running.final_reply = None
+            if running.text and running.loop is loop:
+                running.text.begin(self._label, self._place)
+            # A hook around the request may still be checking the prompt beside it.
+            running.is_prompt_checked = ctx.run_step > 1 or not has_hooks_around_model(ctx)
+            settings = {**(ctx.model.settings or {}), **(self._params.model_settings or {})}
+            running.has_time_limit = bool(ctx.deadline or settings.get("request_timeout"))
+        if any(isinstance(part, RetryFeedbackPart) for last in ctx.messages[-1:] for part in last.parts):
+            await loop.withdraw_text(only_last=True)
 
-        keep, blocks = partial(_keep_outcome, RUNNING.get(), ctx, codec) if is_tool else None, _is_blocking(params)
-        calls = last_calls(ctx) if is_tool else []
-        chosen = next((each.args_as_dict() for each in calls if each.tool_call_id == ctx.tool_call_id), None)
-        call = partial(loop.call, is_tool=is_tool, arguments=chosen, is_blocking=blocks)
-        stored = await call(
-            label,
-            place,
-            attempt,
-            retry,
-            is_approved=is_tool and ctx.tool_call_approved,
-            on_outcome=keep,
-            in_trial=_in_trial(kind, params, chosen) if SANDBOX.get() else None,
-            request=partial(_described, params) if isinstance(kind, durable.ModelRequestId) else None,
+    def _in_trial(self) -> InTrial:
+        def as_reply(given: JSON) -> JSON:
+            if isinstance(given, str):
+                return {"kind": "response", "parts": [{"part_kind": "text", "content": given}]}
+            return given
+
+        params = self._params
+        is_hosted = params.model_request_parameters.native_tools or _has_hosted_settings(
+            params.run_context.model, params.model_settings or {}, acts_at_provider
         )
-        if isinstance(kind, durable.ModelRequestId):
-            check_own_reply(self.name, stored, is_openai=False)
-        added = RunUsage(tool_calls=int(is_tool and stored["kind"].startswith(("tool_return", "tool_content"))))
-        if is_tool and spent is None:
-            await check_replayed_tool(_function_of(params), ctx.deps, stored)
-        if is_tool and _SPENT in stored and spent is None:  # The limits count the subagents that a replay skips.
-            ctx.usage.incr(skipped := _USAGE.validate_python(stored[_SPENT]))
-            added += skipped
-        result = load_outcome(codec, stored)
-        if isinstance(reply := getattr(result, "response", result), ModelResponse):
-            if not is_pending(reply, sent):
-                added = RunUsage(requests=int(reply.state != "suspended")) + reply.usage
-            loop.tool_calls.expect(ctx.run_step, range(len(reply.tool_calls)))
-            if running := RUNNING.get():
-                running.has_tool_calls, running.tool_places, running.outcomes = bool(reply.tool_calls), {}, {}
-                running.unhooked, running.is_suspended = {}, reply.state == "suspended"
-                running.replies[ctx.run_step] += isinstance(kind, durable.ModelRequestId)
-                if running.text and running.loop is loop and isinstance(kind, durable.ModelRequestId):
-                    running.text.add(reply.text or "")
-        tally(ctx.usage, added)
-        if is_tool and ctx.tool_call_approved and stored["kind"] == "approval_required" and (running := RUNNING.get()):
-            running.asks_twice = params.name
-        if is_tool and stored["kind"] in FAILED_KINDS and ctx.last_attempt:
-            await loop.parallel_tools.hold_back(cast("Scope", CURRENT.get()), ModelRetry(""))
+        return InTrial(has_hosted_tools=bool(is_hosted), as_stored=as_reply)
+
+    async def _attempt(self) -> object:
+        if self._acts_at:
+            await self._loop.note_request(self._label, self._acts_at)
+        result, _ = await self._execute(counted_if_cut(self._ctx.model.model_name, self._options))
+        if reply := _reply_in(result):
+            _keep_if_final(reply)
+            if not cast("durable.ModelRequestId", self._kind).streaming:
+                self._loop.emit(reply.text or "")
+        return self._codec.dump(result)
+
+    async def _wait_for(self, work: Awaitable[Any]) -> Any:
+        result = await (reply_or_job(work) if self._sent and not self._is_poll else work)
+        if (running := RUNNING.get()) and running.streams:
+            check_finished(getattr(result, "response", result), self._ctx.model)
         return result
+
+    def _note_reply(self, running: AgentRun, reply: ModelResponse) -> None:
+        super()._note_reply(running, reply)
+        running.replies[self._ctx.run_step] += 1
+        if running.text and running.loop is self._loop:
+            running.text.add(reply.text or "")
+
+
+def _reply_in(result: object) -> ModelResponse | None:
+    return reply if isinstance(reply := getattr(result, "response", result), ModelResponse) else None
 
 
 def _described(params: Any) -> dict[str, object]:
@@ -276,24 +381,6 @@ def _described(params: Any) -> dict[str, object]:
     settings |= {"output_object": given.output_object, "thinking": settings.get("thinking", given.thinking)}
     instructions = "\n\n".join(each.content for each in given.instruction_parts or ())
     return described(model.model_name, instructions, params.messages, [*tools, *given.native_tools], settings)
-
-
-def _in_trial(kind: object, params: Any, chosen: object) -> InTrial:
-    def as_reply(given: JSON) -> JSON:
-        return (
-            {"kind": "response", "parts": [{"part_kind": "text", "content": given}]}
-            if isinstance(given, str)
-            else given
-        )
-
-    if isinstance(kind, durable.ModelRequestId):
-        is_hosted = params.model_request_parameters.native_tools or _has_hosted_settings(
-            params.run_context.model, params.model_settings or {}, acts_at_provider
-        )
-        return InTrial(has_hosted_tools=bool(is_hosted), as_stored=as_reply)
-    if isinstance(kind, durable.ToolsetCallToolId):
-        return InTrial(chosen, as_stored=lambda given: {"kind": "tool_return", "result": given})
-    return InTrial(tool=params.name if isinstance(kind, durable.ToolsetValidateToolArgumentsId) else "")
 
 
 async def _hosted_place(loop: Loop, label: str, params: Any) -> JSON:
@@ -395,13 +482,6 @@ def _keep_outcome(running: AgentRun | None, ctx: RunContext[Any], codec: Any, st
         if has_tool_hooks(ctx) and (outcome := decode()):
             running.outcomes[ctx.tool_call_id] = lambda: (UNRELEASED, outcome[1])
             running.unhooked[ctx.tool_call_id] = repr(outcome[0])
-
-
-def _begin_reply(loop: Loop, label: str, place: JSON) -> None:
-    if running := RUNNING.get():
-        running.final_reply = None
-        if running.text and running.loop is loop:
-            running.text.begin(label, place)
 
 
 def _keep_if_final(reply: ModelResponse) -> None:

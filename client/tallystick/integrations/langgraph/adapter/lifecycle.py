@@ -272,14 +272,14 @@ class PartLifecycle:
 
     def _end(self, run_id: UUID, error: BaseException | None, *, is_abandoned: bool = False) -> None:
         """End a part. It is abandoned if its caller has ended without a cancel."""
-        is_cancel, suspension = isinstance(error, asyncio.CancelledError), self._execution.suspension
+        is_cancel = isinstance(error, asyncio.CancelledError)
         self._started.discard(run_id)
         self._chains.pop(run_id, None)
         self._held_starts.pop(run_id, None)
         if (part := self._open.pop(run_id, None)) is None:
             if run_id in self._subgraphs:
                 has_key = id(error) in self.failed and self.failed[id(error)][1].scope.has_used_key
-                stored = None if suspension.over.done() else error
+                stored = None if self._execution.suspension.over.done() else error
                 self.errors.subgraph_ends(run_id, self._parts[run_id], stored, has_key=has_key)
             if self.permits and not is_cancel and self.permits.is_held_by_thread(run_id):
                 self._on_loop(partial(self.permits.end, run_id))
@@ -287,8 +287,7 @@ class PartLifecycle:
         part.has_raised = error is not None
         for inner in part.inner:  # A cancelled call may not report its end.
             self._end(inner, asyncio.CancelledError(), is_abandoned=is_abandoned or not is_cancel)
-        scope = part.scope
-        if isinstance(error, GraphInterrupt) and scope.failures.is_of_calls(error):
+        if isinstance(error, GraphInterrupt) and part.scope.failures.is_of_calls(error):
             self.interrupted_steps.update({each.id: scope_of_interrupt(part, error) for each in error.args[0]})
         self._check_repeats(part, error)
         self._pass_on_refusal(part, error)
@@ -296,57 +295,66 @@ class PartLifecycle:
             self._on_loop(partial(leave_key, part, error))
         if isinstance(error, GraphInterrupt) and part.parent:
             part.parent.has_inner_interrupt = True
-        if has_failed := error is not None and not isinstance(error, GraphBubbleUp):
+        self._note_failure(part, error)
+        self.errors.part_ends(part, error)
+        self._on_loop(partial(self._end_in_run, run_id, part, error, is_abandoned=is_abandoned))
+
+    def _note_failure(self, part: Part, error: BaseException | None) -> None:
+        if error is not None and _is_failure(error):
             with self._lock:
                 self.failed.setdefault(id(error), (error, part))
                 if part.retry is self._options.task and self._is_of_model(error):
                     part.retry = self._options.model
-                self._failed_names.setdefault((part.outer, part.request), []).append(scope.inside)
-        has_own_failure = has_failed and isinstance(error, Exception)
+                self._failed_names.setdefault((part.outer, part.request), []).append(part.scope.inside)
         if part.is_handler:
             self.failed_nodes.pop(part.ns.rpartition("|")[0], None)
         elif not (part.is_call or part.is_function):
             self.failed_nodes.pop(part.ns, None)
-            if has_own_failure:
-                self.failed_nodes[part.ns] = part, cast("Exception", error)
-        self.errors.part_ends(part, error)
+            if isinstance(error, Exception) and _is_failure(error):
+                self.failed_nodes[part.ns] = part, error
 
-        def end() -> None:
-            self._finish_counting(part, error)
-            self._records.end(part, error)
-            suspension.count_call(part.outer, -1)
-            self._settling.note_end()
-            if is_cancel:
-                self._settling.cancel_subgraphs(part)
-                if scope.has_read_key and self._execution.cancellation.is_delivered:
-                    self._execution.control.skipped_cleanups.effect_is_interrupted(part.label)
-                self._execution.waits.cuts.end_waits(scope, is_cut=True)
-                if part.label.startswith("tool/") and not part.runner:
-                    keep_worker(self._root.scope)
-                if not self._timeouts.invocation.expired():
-                    self._execution.control.abandoned.add_tool(scope, part.label, self._root.scope.inside)
-            if isinstance(error, ParentCommand | None):
-                self._execution.waits.cuts.close_questions(scope)
-                self._execution.waits.check_has_permit(scope, part.label)
-                self._execution.tool_children.tool_returns(scope)
-                for ns in sorted(part.failed_subgraphs):
-                    self._unsaved(self._outermost(part).task).abandon(ns)
-                self._unsaved(scope.inside).withdraw()
-            # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
-            may_continue = is_cancel and not (is_abandoned and part.label == "model")
-            if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
-                self.permits.end(run_id, waits_for_jobs=may_continue or part.label != "model")
-            self._timeouts.end(part, is_cancel=is_cancel)
-            if part.label != "model" and (error is None or scope.has_read_key):
-                part.outer.failures.count_work()  # It may be the fallback for a call that has failed.
-            if error is not None and not suspension.over.done():
-                self.errors.store(part, error, prepare_next_attempt(part, error))
-                if has_failed:
-                    self._withdraw_text(part, with_replies=not is_cancel)
-            if not (has_failed or suspension.over.done()):
-                self._execution.control.output.end_text(scope)
+    def _end_in_run(self, run_id: UUID, part: Part, error: BaseException | None, *, is_abandoned: bool) -> None:
+        """Do the rest of `_end`, which has to happen on the run's event loop."""
+        is_cancel, suspension = isinstance(error, asyncio.CancelledError), self._execution.suspension
+        self._finish_counting(part, error)
+        self._records.end(part, error)
+        suspension.count_call(part.outer, -1)
+        self._settling.note_end()
+        if is_cancel:
+            self._end_cancelled(part)
+        if isinstance(error, ParentCommand | None):
+            self._end_finished(part)
+        # A thread reports the end of its call, except for a model's stream that nobody reads any longer.
+        may_continue = is_cancel and not (is_abandoned and part.label == "model")
+        if self.permits and not (may_continue and self.permits.is_held_by_thread(run_id)):
+            self.permits.end(run_id, waits_for_jobs=may_continue or part.label != "model")
+        self._timeouts.end(part, is_cancel=is_cancel)
+        if part.label != "model" and (error is None or part.scope.has_read_key):
+            part.outer.failures.count_work()  # It may be the fallback for a call that has failed.
+        if error is not None and not suspension.over.done():
+            self.errors.store(part, error, prepare_next_attempt(part, error))
+            if _is_failure(error):
+                self._withdraw_text(part, with_replies=not is_cancel)
+        if not (_is_failure(error) or suspension.over.done()):
+            self._execution.control.output.end_text(part.scope)
 
-        self._on_loop(end)
+    def _end_cancelled(self, part: Part) -> None:
+        self._settling.cancel_subgraphs(part)
+        if part.scope.has_read_key and self._execution.cancellation.is_delivered:
+            self._execution.control.skipped_cleanups.effect_is_interrupted(part.label)
+        self._execution.waits.cuts.end_waits(part.scope, is_cut=True)
+        if part.label.startswith("tool/") and not part.runner:
+            keep_worker(self._root.scope)
+        if not self._timeouts.invocation.expired():
+            self._execution.control.abandoned.add_tool(part.scope, part.label, self._root.scope.inside)
+
+    def _end_finished(self, part: Part) -> None:
+        self._execution.waits.cuts.close_questions(part.scope)
+        self._execution.waits.check_has_permit(part.scope, part.label)
+        self._execution.tool_children.tool_returns(part.scope)
+        for ns in sorted(part.failed_subgraphs):
+            self._unsaved(self._outermost(part).task).abandon(ns)
+        self._unsaved(part.scope.inside).withdraw()
 
     def _is_of_model(self, error: BaseException | None) -> bool:
         """Return whether a model call has raised an error, or the one that it was raised from."""
@@ -428,3 +436,8 @@ def _innermost(part: Part, entered: Scope) -> Scope:
 def _tasks_in(scope: Scope) -> str:
     """Return the name of the scope around all tasks of the graphs that a scope invokes."""
     return f"{scope.inside.removesuffix('/tasks')}/tasks"
+
+
+def _is_failure(error: BaseException | None) -> bool:
+    """LangGraph also raises errors for interrupts and for commands to a parent graph."""
+    return error is not None and not isinstance(error, GraphBubbleUp)
