@@ -2,6 +2,7 @@
 
 import time
 from datetime import UTC, datetime
+from unittest.mock import patch
 
 import pytest
 from google.adk.errors import StaleSessionError
@@ -240,7 +241,12 @@ async def test_an_append_does_not_create_a_session(sessions):
     assert await get(sessions) is None
 
 
-@pytest.mark.skipif(not hasattr(BaseSessionService, "list_sessions_advanced"), reason="pages came with ADK 2.18")
+needs_pages = pytest.mark.skipif(
+    not hasattr(BaseSessionService, "list_sessions_advanced"), reason="pages came with ADK 2.18"
+)
+
+
+@needs_pages
 async def test_pages_begin_with_the_newest_session(sessions):
     async def page(user=None, **config):
         config = base_session_service.ListSessionsConfig(**config)
@@ -259,3 +265,22 @@ async def test_pages_begin_with_the_newest_session(sessions):
     for user, wrong in [("ann", token), (None, "nonsense"), (None, "W10=")]:
         with pytest.raises(ValueError, match="token"):
             await page(user, page_token=wrong)
+
+
+@needs_pages
+async def test_next_pages_need_no_new_list_and_equal_those_of_another_service(service, other):
+    def page(sessions, token=None):
+        config = base_session_service.ListSessionsConfig(page_size=2, page_token=token)
+        return sessions.list_sessions_advanced(app_name="shop", config=config)
+
+    made = {name: await create(service, name, {"name": name, "user:n": 1, "app:n": 2}) for name in "abcdefgh"}
+    token, pages = (await page(service)).next_page_token, []
+    await service.append_event(made["e"], event())
+    await delete(service, "c")
+    with patch.object(service, "list_sessions", wraps=service.list_sessions) as listing:
+        while token:
+            own = await page(service, token)
+            assert own.sessions == (await page(other, token)).sessions
+            pages.append("".join(each.id for each in own.sessions))
+            token = own.next_page_token
+    assert (pages, listing.call_count) == (["fd", "ba"], 0)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import secrets
+from collections import OrderedDict, deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
@@ -20,13 +22,15 @@ from tallystick._common.shield import shield
 from tallystick.integrations._stores.connection import Connected, Connection, Store
 from tallystick.integrations._stores.values import unpack
 from tallystick.integrations.google_adk import _sessions
-from tallystick.integrations.google_adk._sessions import Names, SessionKey, Version
+from tallystick.integrations.google_adk._sessions import Names, Position, SessionKey, Version
 
 if TYPE_CHECKING:
     from google.adk.sessions.base_session_service import ListSessionsConfig  # New in ADK 2.18.
 
 _PAGE_SIZE: Final = 20
 """ADK's size for a page that is asked for only by its token."""
+_OPEN_LISTS: Final = 16
+"""A service remembers the order of this many lists whose next pages haven't been asked for."""
 
 
 class TallystickSessionService(Connected, BaseSessionService):
@@ -51,6 +55,8 @@ class TallystickSessionService(Connected, BaseSessionService):
         self._connection = Connection(store, namespace=namespace, prefix=prefix)
         self._locks: WeakValueDictionary[tuple[int, int], asyncio.Lock] = WeakValueDictionary()
         self._appends: set[asyncio.Task[None]] = set()
+        self._open_lists: OrderedDict[tuple[str, str], deque[Position]] = OrderedDict()
+        """By app and token, the positions of the sessions on all further pages."""
 
     async def create_session(
         self, *, app_name: str, user_id: str, state: dict[str, Any] | None = None, session_id: str | None = None
@@ -97,7 +103,10 @@ class TallystickSessionService(Connected, BaseSessionService):
     async def list_sessions_advanced(
         self, *, app_name: str, user_id: str | None = None, config: ListSessionsConfig | None = None
     ) -> ListSessionsResponse:
-        """Return the same sessions, but last updated first. Each page costs as much as the whole list.
+        """Return the same sessions, but last updated first.
+
+        The first page costs as much as the whole list. If you ask the same service for the next pages, it reads only
+        their sessions. A session that is created or updated meanwhile belongs to the front, so they leave it out.
 
         Args:
             config: selects a page. Without a `page_size` or a `page_token`, all sessions are returned.
@@ -107,12 +116,32 @@ class TallystickSessionService(Connected, BaseSessionService):
         """
         token, size = (config.page_token, config.page_size) if config else (None, None)
         before = _read_token(token, user_id) if token else None
-        found = (await self.list_sessions(app_name=app_name, user_id=user_id)).sessions[::-1]
-        if before:
-            found, size = [each for each in found if _sessions.position(each) < before], size or _PAGE_SIZE
-        page = found[:size]
-        next_token = _page_token(page[-1], user_id) if len(page) < len(found) else None
-        return ListSessionsResponse(sessions=page, next_page_token=next_token)
+        size = size or (_PAGE_SIZE if token else None)
+        if token and size and (rest := self._open_lists.pop((app_name, token), None)):
+            page = await self._take_page(app_name, rest, size)
+        else:
+            listed = (await self.list_sessions(app_name=app_name, user_id=user_id)).sessions
+            found = [each for each in reversed(listed) if not before or _sessions.position(each) < before]
+            page = found[:size]
+            rest = deque(map(_sessions.position, found[len(page) :]))
+        if not rest:
+            return ListSessionsResponse(sessions=page)
+        token = _page_token(page[-1], user_id)
+        self._open_lists[app_name, token] = rest
+        if len(self._open_lists) > _OPEN_LISTS:
+            self._open_lists.popitem(last=False)
+        return ListSessionsResponse(sessions=page, next_page_token=token)
+
+    async def _take_page(self, app_name: str, rest: deque[Position], size: int) -> list[Session]:
+        """Take positions until `size` of them still have their sessions, and return those."""
+        page: list[Session] = []
+        without_events = GetSessionConfig(num_recent_events=0)
+        while rest and len(page) < size:
+            _, user, name = position = rest.popleft()
+            session = await self.get_session(app_name=app_name, user_id=user, session_id=name, config=without_events)
+            if session and _sessions.position(session) == position:
+                page.append(session)
+        return page
 
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
         """Delete a session with its events, if it exists. The state of its app and its user stays."""
@@ -190,13 +219,15 @@ def _key(app_name: str, user_id: str, session_id: str) -> SessionKey:
 
 
 def _page_token(last: Session, user_id: str | None) -> str:
-    return base64.urlsafe_b64encode(json.dumps([user_id, *_sessions.position(last)]).encode()).decode()
+    """The random part keeps a list from continuing with the order of an older one."""
+    fields = [user_id, *_sessions.position(last), secrets.token_hex(8)]
+    return base64.urlsafe_b64encode(json.dumps(fields).encode()).decode()
 
 
-def _read_token(token: str, user_id: str | None) -> tuple[float, str, str]:
+def _read_token(token: str, user_id: str | None) -> Position:
     """Return the position of the last session on the page before."""
     with suppress(ValueError):
         match json.loads(base64.urlsafe_b64decode(token)):
-            case [listed_user, float() | int() as updated, str(user), str(session_id)] if listed_user == user_id:
+            case [listed_user, float() | int() as updated, str(user), str(session_id), _] if listed_user == user_id:
                 return updated, user, session_id
     raise ValueError("page_token must be the next_page_token of a list with the same user_id")

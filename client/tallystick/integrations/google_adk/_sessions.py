@@ -48,6 +48,8 @@ _DELTA_BYTES: Final = 512 * 1024  # with the events' 768 KiB and all paths, a wr
 
 _Changes = dict[str, list[Operation]]
 """Operations by the name of their agent."""
+Position = tuple[float, str, str]
+"""The time of a session's last update, its user and its id."""
 
 
 class SessionKey(NamedTuple):
@@ -221,7 +223,7 @@ async def list_sessions(client: Client, names: Names, app_name: str, user_id: st
     return sorted(sessions, key=position)
 
 
-def position(session: Session) -> tuple[float, str, str]:
+def position(session: Session) -> Position:
     """Return what ADK sorts sessions by."""
     return session.last_update_time, session.user_id, session.id
 
