@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 
 from tests.programs.execution import FAILURES, Calls, Place, ServiceError, caught, execute, outcome_of
 from tests.programs.program import WAITS, Block
@@ -37,7 +38,16 @@ def check_so_far(world: World) -> None:
 async def check(program: Block, world: World, states: Mapping[str, list[str]]) -> None:
     """Raise `Broken` unless the history of a finished run, and the states that it wrote, are right."""
     _check_shared_keys(world)
-    reference = _Reference(world)
+    # A stalled call looks the same whether its time limit or the run's cancel has ended it, so one reading has to fit.
+    stalled = sum(world.kinds.get(site) == "stalled" for site in world.cancelled) if world.has_replaced_cancel else 0
+    for timeouts in range(stalled, 0, -1):
+        with suppress(Broken):
+            return await _check_execution(program, world, states, timeouts)
+    return await _check_execution(program, world, states, 0)
+
+
+async def _check_execution(program: Block, world: World, states: Mapping[str, list[str]], timeouts: int) -> None:
+    reference = _Reference(world, timeouts)
     await caught(execute(program, reference, Place()))
     # The end of an execution can cancel the code too, but its cleanup must then have no effect.
     if others := (world.calls.keys() - {CLEANUP} | world.effects.keys()) - reference.sites:
@@ -69,10 +79,12 @@ def _check_repeats(site: str, effects: list[Effect], world: World) -> None:
 
 
 class _Reference:
+    """The calls of one execution, in which `timeouts` stalled calls run into their limits before a cancel can come."""
+
     is_dead = False
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, world: World, timeouts: int) -> None:
+        self._world, self._timeouts = world, timeouts
         self._has_got_cancel = False
         self._used_answers: set[str] = set()
         self.sites: set[str] = set()
@@ -111,8 +123,10 @@ class _Reference:
             raise Broken(f"outcome: {site} gave {self._seen(site)!r}, and not {outcome!r}")
 
     async def _call(self, kind: str, site: str, argument: str) -> str:
-        if self._world.has_replaced_cancel and site not in self._world.seen and not self._has_got_cancel:
-            self._has_got_cancel = True  # It has come at the first call that never ended.
+        if kind == "stalled" and self._timeouts:
+            self._timeouts -= 1
+        elif self._world.has_replaced_cancel and site not in self._world.seen and not self._has_got_cancel:
+            self._has_got_cancel = True  # It has come at the next call that never ended.
             raise asyncio.CancelledError
         if kind == "stalled":
             await asyncio.Event().wait()

@@ -6,7 +6,7 @@ import pytest
 
 from tests.mutants.workflows import GUARDS
 from tests.programs.histories import run_workflow_seed
-from tests.programs.program import BASIC_KINDS
+from tests.programs.program import BASIC_KINDS, KINDS
 from tests.seeds.seed import Plan, SeedPassed, run_seed
 
 pytestmark = pytest.mark.slow
@@ -49,6 +49,9 @@ def test_a_seed_fails_without_each_protection(guard):
         assert any(guard.is_found(guard.run(seed)) for seed in (*guard.seeds, *range(100)))
 
 
-def test_a_generated_workflow_may_end_as_done_if_the_error_of_its_cleanup_replaces_the_cancel():
-    failure = run_workflow_seed(844193080, ["workflow_cancelled"], BASIC_KINDS)
+@pytest.mark.parametrize(
+    ("seed", "kinds"), [(844193080, BASIC_KINDS), (621000016, KINDS | {"thread": 8})], ids=["plain", "after a timeout"]
+)
+def test_a_generated_workflow_may_end_as_done_if_the_error_of_its_cleanup_replaces_the_cancel(seed, kinds):
+    failure = run_workflow_seed(seed, ["workflow_cancelled"], kinds)
     assert failure is None, str(failure)
