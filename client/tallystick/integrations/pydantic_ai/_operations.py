@@ -250,7 +250,7 @@ class _ToolCall(_Call):
         return result
 
     def _admit(self, label: str) -> None:
-        """Raise what an earlier execution has decided about this call."""
+        """Raise if an earlier execution has refused this call, or has asked for its approval."""
         ctx, loop, place = self._ctx, self._loop, self._place
         loop.enter_hooks([loop.last_reply, place])
         was_asked = loop.has_begun(f"approval/{ctx.tool_name}", place)
